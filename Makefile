@@ -1,123 +1,131 @@
-# Everything that is done with this repository. `make help` lists it.
-# Each target that needs the environment makes it first (deploy/setup), which takes no time when it is there.
+# `make help` lists the targets. Those that need .venv run the setup first (deploy/setup), which does nothing if
+# everything is up to date.
 
 PYTHON ?= python3
 BIN := .venv/bin
 BUILD := build
 
-# Where this forbids to keep compiled files, each of the many processes of a lab compiles everything anew.
+# Without cached bytecode, each of a lab's many processes would recompile everything.
 unexport PYTHONDONTWRITEBYTECODE
-# What mypy knows of a file holds in each clone that has the same one.
+# Share mypy's cache between clones.
 export MYPY_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bgplb/mypy
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-kubernetes demo-egress check test chaos fuzz sim vm image packages containers lint quick every docs crds bench bench-rivals figures soak lock clean
+.PHONY: help setup demo demo-kubernetes demo-egress check test test-system test-debian13 chaos fuzz sim vm image packages containers lint quick every docs crds bench bench-rivals figures soak lock clean
 
 help: ## list the targets
-	@grep -E '^[a-z-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 17
+	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
 
 setup: ## install what is missing: system packages (no service started or enabled) and .venv
 	@command -v $(PYTHON) >/dev/null || { echo "setup: failed: no $(PYTHON): apt-get install python3 python3-venv" >&2; exit 8; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 8))' || { echo "setup: failed: $(PYTHON) is too old: install Python 3.11 or newer" >&2; exit 8; }
 	@$(PYTHON) deploy/setup/setup.py
 
-demo: setup ## one pool fails over in a lab of namespaces, every lost packet counted (root; about a minute)
+demo: setup ## fail a pool over across an emulated WAN and count lost packets (root; about a minute)
 	@mkdir -p $(BUILD)
-	$(BIN)/bgplb lab demo --json $(BUILD)/demo.json --picture $(BUILD)/demo.svg
+	$(BIN)/bgplb lab demo --network wan --json $(BUILD)/demo.json --picture $(BUILD)/demo.svg
 
-demo-kubernetes: setup ## the same with a Kubernetes cluster: a Service gets an address and keeps it (root; some two minutes)
+demo-kubernetes: setup ## failover demo with Kubernetes: a Service gets an address and keeps it (root; about two minutes)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab demo --kubernetes --json $(BUILD)/demo-kubernetes.json --picture $(BUILD)/demo-kubernetes.svg
 
-demo-egress: setup ## tenants' connections outlive their gateway, on a kernel with SRv6 (root; six minutes, the first time twelve)
+demo-egress: setup ## SRv6 egress demo: tenant connections survive a gateway failure (root; six minutes, twelve at first)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab demo --egress --json $(BUILD)/demo-egress.json --picture $(BUILD)/demo-egress.svg
 
-# Checks and tests side by side. Tests that call make find nothing of this one's.
+# Run lint and tests in parallel. MAKEFLAGS is unset so that tests that call make do not inherit it.
 BESIDE = @env --unset=MAKEFLAGS $(MAKE) --no-print-directory --jobs=2 PYTHON=$(PYTHON) lint
 PYTEST := env --unset=MAKEFLAGS $(BIN)/pytest -n auto
 
-check: setup ## all checks, and the tests that need neither root nor servers: while you work
+check: setup ## lint, and the quick tests that need neither root nor servers
 	$(BESIDE) quick
 
-test: setup ## all checks and all tests, the quick ones first and side by side
-	@$(PYTHON) deploy/setup/setup.py --browser || true # without a browser one test is skipped, by name
-	@$(PYTHON) deploy/setup/pinned.py
+test: setup ## lint, unit, contract and API-server tests, 50 simulation seeds, a pool failover; compiles nothing
+	@$(PYTHON) deploy/setup/pinned.py --no-build
 	$(BESIDE) every
 
-quick: setup ## the tests of 'check' alone
+test-system: setup ## the rest: daemons, labs, packages, MetalLB, egress, kernel WireGuard; builds a kernel and Go programs once
+	@$(PYTHON) deploy/setup/setup.py --browser --firewalls || [ "$$CI" != true ] # outside CI, their tests are skipped by name
+	@$(PYTHON) deploy/setup/pinned.py
+	$(PYTEST) --durations=15 -m system tests
+
+test-debian13: setup ## setup, demo, BIRD 2 and 3, etcd and packages inside a fresh Debian 13 (root; STEPS=...: only these)
+	$(BIN)/python -m tests.debian13 $(STEPS)
+
+quick: setup ## the tests of 'check', without lint
 	$(PYTEST) -m "not servers and not root and not many" tests
 
-every: setup ## the tests of 'test' alone
-	$(PYTEST) tests
+every: setup ## the tests of 'test', without lint
+	$(PYTEST) --durations=15 -m "not system and not chaos and not vm and not containers" tests
 
-chaos: setup ## losses of every kind, packets counted; wants a machine that does nothing else (root)
+chaos: setup ## the full fault injection suite, with packet counts; needs an idle machine (root)
+	@$(PYTHON) deploy/setup/pinned.py
 	$(BIN)/pytest tests/lab tests/egress tests/wiring tests/trust tests/sim -m chaos
 
-fuzz: setup ## who was taken over writes whatever he may into etcd, for ten minutes, and nobody else may notice (root)
+fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
 	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/trust/test_intake.py -s
 
-sim: setup ## the whole system on virtual time with faults: SEEDS=10000 many, SEED=25 one again with all that is said
+sim: setup ## simulate faults on virtual time (SEEDS=10000: number of runs; SEED=25: replay one with its log)
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED) $(if $(ONLY),--only $(ONLY)),--seeds $(or $(SEEDS),1000) --beside $$(nproc))
 
-vm: setup ## what needs the stock kernel (its WireGuard, IPVS, a failover with them) in a virtual machine (root; minutes)
+vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel in a VM (root; minutes)
 	@$(PYTHON) deploy/setup/setup.py --vm
 	$(BIN)/pytest tests/vm -m vm
 
-image: setup ## the orchestrators' container image, without an engine: build/image.tar, and what is in it
+image: setup ## build the orchestrator image build/image.tar and its SBOM; needs no container engine
 	$(BIN)/python deploy/image/build.py
 
-packages: setup ## Debian packages for orchestrators, edges and gateways: build/packages (SIGN=KEY: a signed repository)
+packages: setup ## Debian packages for this release and architecture: build/packages (SIGN=KEY: a signed repository)
 	$(BIN)/python deploy/debian/build.py $(if $(SIGN),--sign '$(SIGN)')
 
-containers: image ## what the image does, and three orchestrators in containers where an engine can start (root; minutes)
+containers: image ## test the image, and three orchestrators in containers if an engine can start (root; minutes)
 	@$(PYTHON) deploy/setup/setup.py --containers
 	$(BIN)/pytest tests/containers -m containers
 
-lint: setup ## ruff with its security rules, mypy --strict, import contracts, known vulnerabilities of packages
+lint: setup ## ruff with its security rules, mypy --strict on the source, import contracts, known vulnerabilities of packages
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python deploy/setup/audit.py
 
-docs: setup ## write what is generated in docs/ anew: commands, manifests, configuration, metrics, the pool's table
+docs: setup ## regenerate the reference pages and diagrams in docs/
 	@for script in docs/generate_*.py; do echo "docs: $$script"; $(BIN)/python "$$script" || exit 1; done
 
-crds: setup ## write Kubernetes' definitions and the chart's objects anew: deploy/kubernetes (GROUP=... for a domain of your own)
+crds: setup ## regenerate the CRDs and chart objects in deploy/kubernetes (GROUP=...: a custom API group)
 	$(BIN)/python deploy/kubernetes/generate.py $(GROUP)
 
-bench: setup ## 30 failovers measured against what BIRD and BFD alone need (root)
+bench: setup ## measure 30 failovers against the baseline of BIRD and BFD alone (root)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab bench failover --runs 30 --json $(BUILD)/bench.json
 
-bench-rivals: setup ## how long clients wait with bgplb, keepalived and plain BIRD, in turn, on one network (root; ten minutes)
+bench-rivals: setup ## compare outages of bgplb, keepalived and plain BIRD on the same network (root; ten minutes)
 	@$(PYTHON) deploy/setup/setup.py --rivals
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab bench rivals --json $(BUILD)/rivals.json
 
-figures: setup ## 1,000 pools and 5,000 Services on a real API server: start, change, rest and memory (minutes)
+figures: setup ## benchmark 1,000 pools and 5,000 Services on a real API server: startup, updates, idle load, memory (minutes)
 	$(BIN)/python -m tests.kubernetes.figures
 
-soak: setup ## 200 moves in a row leave nothing behind: no rule, key, lease, file or memory more (root; some minutes)
+soak: setup ## check 200 consecutive moves for leaked rules, keys, leases, files and memory (root; minutes)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab bench soak --json $(BUILD)/soak.json
 
-# Nothing is built on the way, by whatever builds it that day: wheels only, and our own back end is the locked one.
+# Avoid unpinned build tools: accept only wheels, and build this project with the locked back end.
 COMPILE := $(BIN)/pip-compile --quiet --generate-hashes --allow-unsafe --no-strip-extras --no-header --no-annotate \
     --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --no-build-isolation --pip-args '--only-binary :all:'
 
-# Not the whole set-up: it refuses to go on with locks that lie outside the ranges, which are to be renewed here.
+# `lock` does not depend on `setup`, which fails while the lock files are outside pyproject.toml's ranges.
 $(BIN)/pip-compile:
 	$(MAKE) setup
 
-lock: $(BIN)/pip-compile ## bring both locks to pyproject.toml's ranges (UPGRADE=1: the newest that they allow)
+lock: $(BIN)/pip-compile ## update both lock files to match pyproject.toml (UPGRADE=1: to the newest allowed versions)
 	$(COMPILE) $(if $(UPGRADE),--upgrade) --extra dev --extra kubernetes --output-file requirements.lock pyproject.toml
-	@# What runs in production: the same versions, since it begins with all of them and keeps what is needed.
+	@# Start from the full lock, so that production gets a subset with the same versions.
 	cp requirements.lock requirements-run.lock
 	$(COMPILE) --build-deps-for wheel --extra kubernetes --output-file requirements-run.lock pyproject.toml
-	rm -rf *.egg-info # left by the build: commands would be looked for in it, and not in .venv
+	rm -rf *.egg-info # left by the build; its entry points would shadow those in .venv
 
-clean: ## remove what the targets made here, except .venv
+clean: ## remove build output and caches, except .venv
 	rm -rf $(BUILD) *.egg-info .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
 	find . -path ./.venv -prune -o -name __pycache__ -type d -print0 | xargs -0 rm -rf

@@ -1,6 +1,5 @@
-"""BIRD 2's control socket and configuration: protocol, client, typed commands, rendering, applying.
+"""A client for the control socket of BIRD 2 and 3, and rendering and applying of its configuration.
 
-Reading order: `replies` (what the numbers mean), `protocol` (bytes to replies, no IO), `client` (the
-socket and its deadlines), `commands` (typed questions and orders), `render` (configuration text),
-`apply` (files first, then BIRD, then read back).
+Reading order: `replies` (reply codes), `protocol` (parser, no I/O), `client` (socket and timeouts), `commands` (typed
+commands), `render` (configuration text), `apply` (write, load, read back).
 """

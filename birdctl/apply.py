@@ -1,11 +1,10 @@
-"""Making BIRD equal to what is wanted: files first, then BIRD, then read back.
+"""Applies configuration to BIRD: write the files, load them, then read the result back.
 
-The file is the truth: any `configure`, ours or another's, and any restart put every protocol back to
-what the file says (measured with BIRD 2.0.12). So the file is written before BIRD is told, and
-`enable` and `disable` are only a faster way to the state that the file already describes.
+The files are authoritative: any `configure` or restart resets every protocol to them (measured with BIRD 2.0.12). So
+they are written first, and `enable` and `disable` are only a shortcut to the state they describe.
 
-The files are on a memory file system and replaced by rename without fsync: after a boot they are
-absent, and a gateway then announces nothing until it has been told to.
+The files are on a tmpfs and replaced by rename, without fsync. They are absent after a boot, so a gateway announces
+nothing until it receives its desired state.
 """
 
 import asyncio
@@ -21,14 +20,14 @@ from birdctl.replies import Code
 from fsm.ports import Clock
 
 SETTLE_S = 1.0
-_FIRST_LOOK_S = 0.001
-_LAST_LOOK_S = 0.05
+_MIN_POLL_S = 0.001
+_MAX_POLL_S = 0.05
 _SESSION_KIND = "BGP"
 
 
 @dataclass(frozen=True, slots=True)
 class PoolExport:
-    """Routes of one pool that the neighbours have been sent, read back from BIRD.
+    """The BGP sessions to which one pool's prefixes are exported, as read back from BIRD.
 
     `complete`: sessions (their BIRD names) that were sent all of its prefixes; `partial`: those that
     were sent some. A pool that is announced while no session is up has neither.
@@ -42,10 +41,10 @@ class PoolExport:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """Result of `apply`.
+    """The result of `Applier.configure` or `Applier.announce`.
 
-    `changed`: the file is another than before. `reloaded`: BIRD read its configuration again (the
-    slower way). `pools`: what is exported now, in the order asked for.
+    `changed`: the file's content changed. `reloaded`: BIRD reread its configuration (the slow path). `pools`: the
+    current exports, in the requested order.
     """
 
     changed: bool
@@ -54,8 +53,8 @@ class Applied:
 
 
 @dataclass(frozen=True, slots=True)
-class _Sight:
-    """One look at BIRD: who it is, its protocols and, for each session that is up, what it was sent."""
+class _Snapshot:
+    """BIRD's status, its protocols, and the prefixes exported to each established session."""
 
     status: BirdStatus
     rows: tuple[ProtocolState, ...]
@@ -63,11 +62,11 @@ class _Sight:
 
 
 class Applier:
-    """Keeps one BIRD equal to its files. One call at a time; calls queue.
+    """Keeps one BIRD in sync with its files. Calls are serialised.
 
-    `config_file` is the file BIRD was started with; `announce_file` the one it includes (gateways).
-    `settle_s` bounds how long, on `clock`, the read-back may differ from what was asked for. `write` makes a text the
-    whole content of a file that BIRD can read, or raises OSError and leaves it as it was.
+    `config_file` is the file BIRD was started with, and `announce_file` the one it includes on gateways. `settle_s` is
+    how long the read-back may take to converge. `write` must atomically replace a file with one that BIRD can read, or
+    raise OSError.
     """
 
     def __init__(
@@ -87,41 +86,40 @@ class Applier:
         self._announce_file = announce_file
         self._settle_s = settle_s
         self._lock = asyncio.Lock()
-        self._config_in_force: str | None = None
+        self._loaded_config: str | None = None
         self._announced: Announcements | None = None
-        self._seen: BirdStatus | None = None
-        """BIRD as it was when what it announces was last read back; None if that failed."""
+        self._last_status: BirdStatus | None = None
+        """BIRD's status at the last read-back of the announcements; None if that failed."""
 
     async def configure(self, text: str) -> Applied:
-        """Make `text` the whole configuration file, and load it unless this object already has.
+        """Write `text` as BIRD's main configuration file and load it, unless this applier has already loaded it.
 
-        Raises BirdRefused (the file before is back in place), BirdUnreachable and BirdTimeout (the new
+        Raises BirdRefused (the previous file is restored), BirdUnreachable and BirdTimeout (the new
         file stays: BIRD reads it when it starts), BirdFileUnwritable (nothing changed).
         """
         async with self._lock:
             before = _read(self._config_file)
             changed = text != before
-            if not changed and text == self._config_in_force:
+            if not changed and text == self._loaded_config:
                 return Applied(changed=False, reloaded=False)
-            self._config_in_force = None
+            self._loaded_config = None
             self._write(self._config_file, text)
             try:
                 await self._bird.check()
-                # Not soft: a prefix that a session's filter now accepts has been announced, and refused, before.
+                # Not `configure soft`: routes that the old filter rejected must be requested again.
                 await self._bird.configure()
             except BirdRefused:
                 self._restore(self._config_file, before)
                 raise
-            self._config_in_force = text
+            self._loaded_config = text
             return Applied(changed=changed, reloaded=True)
 
     async def enable_sessions(self, *peers: str) -> tuple[str, ...]:
-        """Enable the sessions with these peers wherever BIRD has given one up for good; those that were.
+        """Re-enable the sessions with these peers, and return the peers whose session was disabled.
 
-        It disables a session that cannot bind to its address ("No listening socket") and never tries again. So it may
-        be with an address that was given just now: the kernel tells of it before it lets anybody bind to it
-        (net/ipv4/devinet.c, __inet_insert_ifa). A BIRD that is silent, or does not know them yet, is no error here:
-        whoever asks it for something says so.
+        BIRD permanently disables a session that cannot bind its address ("No listening socket"). That can happen with a
+        new address, which the kernel announces before it can be bound (net/ipv4/devinet.c, __inet_insert_ifa). Errors
+        from an unreachable or unconfigured BIRD are ignored here, because other calls report them.
         """
         async with self._lock:
             sessions = tuple(names.session_protocol(peer) for peer in peers)
@@ -134,53 +132,52 @@ class Applier:
     async def announce(self, wanted: Announcements) -> Applied:
         """Make BIRD announce exactly these pools, and read back what each session was sent.
 
-        Withdrawals are never held up by a configuration that BIRD refuses: they are given as commands
-        first. Raises BirdRefused (the file before is back if the fault is in ours, else ours stays),
-        BirdUnreachable and BirdTimeout (the new file stays, what BIRD did is unknown: read back),
-        BirdUnsettled, BirdFileUnwritable (nothing changed).
+        Withdrawals are sent as commands first, so an invalid configuration cannot block them. Raises BirdRefused (the
+        previous announcement file is restored if the error is in it), BirdUnreachable or BirdTimeout (the new file
+        stays and BIRD's state is unknown), BirdUnsettled, or BirdFileUnwritable (nothing changed).
         """
         async with self._lock:
             text = announcements_text(wanted)
             before = _read(self._announce_file)
             changed = text != before
-            known, self._announced, self._seen = self._announced, None, None
+            known, self._announced, self._last_status = self._announced, None, None
             if changed:
                 self._write(self._announce_file, text)
             reloaded = not (known is not None and await self._switch(known, wanted))
             if reloaded:
                 await self._reload(wanted, before)
-            sight = await self._settled(wanted)
-            if sight is None and not reloaded:
-                # Somebody else's hand on BIRD: the file says what is right.
+            snapshot = await self._settled(wanted)
+            if snapshot is None and not reloaded:
+                # Something else changed BIRD's state; reload it from the file.
                 reloaded = True
                 await self._reload(wanted, before)
-                sight = await self._settled(wanted)
-            if sight is None:
+                snapshot = await self._settled(wanted)
+            if snapshot is None:
                 raise await self._unsettled(wanted)
-            self._announced, self._seen = wanted, sight.status
-            return Applied(changed=changed, reloaded=reloaded, pools=_exports(wanted, sight))
+            self._announced, self._last_status = wanted, snapshot.status
+            return Applied(changed=changed, reloaded=reloaded, pools=_exports(wanted, snapshot))
 
     async def undisturbed(self) -> bool:
-        """Whether BIRD still is the process, with the configuration, that was read back last: one short question.
+        """Check with one cheap command that BIRD was neither restarted nor reconfigured since the last read-back.
 
-        What another hand enabled or disabled by command does not show in it. Raises as `announce` does.
+        A manual `enable` or `disable` is not detected. Raises as `announce` does.
         """
-        return self._seen is not None and await self._bird.status() == self._seen
+        return self._last_status is not None and await self._bird.status() == self._last_status
 
     async def exported(self, pools: Announcements) -> tuple[PoolExport, ...]:
-        """Read back what each session has been sent of these pools; changes nothing."""
-        return _exports(pools, await self._look())
+        """Return, for each pool, the BGP sessions to which BIRD currently exports its prefixes."""
+        return _exports(pools, await self._snapshot())
 
     async def _switch(self, known: Announcements, wanted: Announcements) -> bool:
-        """The fast way, for pools that BIRD has already; false when it cannot be gone."""
+        """Change the announced pools by enabling or disabling BIRD protocols. Returns False if a reload is needed."""
         if _prepared(known) != _prepared(wanted):
             return False
         was = {pool.pool: pool.announced for pool in known.pools}
-        turned = [pool for pool in wanted.pools if pool.announced != was[pool.pool]]
+        toggled = [pool for pool in wanted.pools if pool.announced != was[pool.pool]]
         try:
             await self._bird.switch(
-                enable=tuple(name for pool in turned if pool.announced for name in pool.protocols()),
-                disable=tuple(name for pool in turned if not pool.announced for name in pool.protocols()),
+                enable=tuple(name for pool in toggled if pool.announced for name in pool.protocols()),
+                disable=tuple(name for pool in toggled if not pool.announced for name in pool.protocols()),
             )
         except BirdRefused as refusal:
             if refusal.code != Code.NO_PROTOCOL_MATCHES:
@@ -200,21 +197,21 @@ class Applier:
                 self._restore(self._announce_file, before)
             raise
 
-    async def _settled(self, wanted: Announcements) -> _Sight | None:
-        """Look until BIRD shows what is wanted; None when the time to settle is over."""
+    async def _settled(self, wanted: Announcements) -> _Snapshot | None:
+        """Poll until BIRD exports the `wanted` announcements and return its state, or None after `settle_s`."""
         deadline = self._clock.now() + self._settle_s
-        pause_s = _FIRST_LOOK_S
+        pause_s = _MIN_POLL_S
         while True:
-            sight = await self._look()
-            if not _differences(wanted, sight):
-                return sight
+            snapshot = await self._snapshot()
+            if not _differences(wanted, snapshot):
+                return snapshot
             if self._clock.now() >= deadline:
                 return None
             await self._clock.sleep(pause_s)
-            pause_s = min(pause_s * 2, _LAST_LOOK_S)
+            pause_s = min(pause_s * 2, _MAX_POLL_S)
 
     async def _unsettled(self, wanted: Announcements) -> BirdUnsettled:
-        differences = _differences(wanted, await self._look()) or ("it settled only just now",)
+        differences = _differences(wanted, await self._snapshot()) or ("it converged just after the deadline",)
         return BirdUnsettled(self._bird.client.socket_path, tuple(differences), self._settle_s)
 
     def _write(self, path: Path, text: str) -> None:
@@ -229,11 +226,11 @@ class Applier:
         else:
             self._write(path, text)
 
-    async def _look(self) -> _Sight:
-        status = await self._bird.status()  # first: what changes while we look is then seen by the next question
+    async def _snapshot(self) -> _Snapshot:
+        status = await self._bird.status()  # first, so that `undisturbed` detects a change during this read
         rows = await self._bird.protocols()
         sessions = [row.name for row in rows if row.up and row.kind == _SESSION_KIND and _is_ours(row.name)]
-        return _Sight(status, rows, {name: frozenset(await self._bird.exported(name)) for name in sessions})
+        return _Snapshot(status, rows, {name: frozenset(await self._bird.exported(name)) for name in sessions})
 
 
 def _is_ours(name: str) -> bool:
@@ -249,40 +246,43 @@ def _up_names(wanted: Announcements) -> frozenset[str]:
 
 
 def _prepared(announcements: Announcements) -> dict[str, object]:
-    """The pools without what is announced: two that agree in this differ by `enable` and `disable` alone."""
+    """Return each pool's settings except `announced`, by name.
+
+    While these are unchanged, BIRD needs only `enable` and `disable` commands, not a reload.
+    """
     return {pool.pool: (pool.prefixes, pool.locator, pool.turn, pool.serves) for pool in announcements.pools}
 
 
-def _differences(wanted: Announcements, sight: _Sight) -> list[str]:
+def _differences(wanted: Announcements, snapshot: _Snapshot) -> list[str]:
     prepared = frozenset(name for pool in wanted.pools for name in pool.protocols())
-    up = {row.name for row in sight.rows if _is_pool(row) and row.up}
-    there = {row.name for row in sight.rows if _is_pool(row)}
+    up = {row.name for row in snapshot.rows if _is_pool(row) and row.up}
+    present = {row.name for row in snapshot.rows if _is_pool(row)}
     found = [f"{name} should be up" for name in sorted(_up_names(wanted) - up)]
     found += [f"{name} should be down" for name in sorted((up & prepared) - _up_names(wanted))]
-    found += [f"{name} should not exist" for name in sorted(there - prepared)]
-    for session, sent in sight.exported.items():
+    found += [f"{name} should not exist" for name in sorted(present - prepared)]
+    for session, sent in snapshot.exported.items():
         for pool in wanted.pools:
             if sent.issuperset(pool.prefixes) if pool.announced else sent.isdisjoint(pool.prefixes):
                 continue
             prefixes = frozenset(pool.prefixes)
-            odd = prefixes - sent if pool.announced else prefixes & sent
+            wrong = prefixes - sent if pool.announced else prefixes & sent
             verb = "lacks" if pool.announced else "still has"
-            found += [f"{session} {verb} {prefix} of pool {pool.pool}" for prefix in sorted(odd, key=str)]
+            found += [f"{session} {verb} {prefix} of pool {pool.pool}" for prefix in sorted(wrong, key=str)]
     return found
 
 
-def _exports(wanted: Announcements, sight: _Sight) -> tuple[PoolExport, ...]:
+def _exports(wanted: Announcements, snapshot: _Snapshot) -> tuple[PoolExport, ...]:
     exports: list[PoolExport] = []
     for pool in wanted.pools:
-        complete = [name for name, sent in sight.exported.items() if sent.issuperset(pool.prefixes)]
-        some = [name for name, sent in sight.exported.items() if not sent.isdisjoint(pool.prefixes)]
+        complete = [name for name, sent in snapshot.exported.items() if sent.issuperset(pool.prefixes)]
+        some = [name for name, sent in snapshot.exported.items() if not sent.isdisjoint(pool.prefixes)]
         partial = [name for name in some if name not in complete]
         exports.append(PoolExport(pool.pool, pool.announced, tuple(complete), tuple(partial)))
     return tuple(exports)
 
 
 def _read(path: Path) -> str | None:
-    """Text of the file; None when it is not there, or can't be read: then it is written anew, or that is refused."""
+    """Read a file. Returns None if it is missing or unreadable, in which case the caller rewrites it."""
     try:
         return path.read_text(errors="replace")
     except OSError:

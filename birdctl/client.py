@@ -1,4 +1,4 @@
-"""The control socket: one connection, one exchange at a time, a deadline on each."""
+"""A client for BIRD's control socket that runs one exchange at a time on one connection, each with a timeout."""
 
 import asyncio
 import select
@@ -13,12 +13,11 @@ from birdctl.replies import Code
 DEFAULT_TIMEOUT_S = 2.0
 _READ_BYTES = 256 * 1024
 PORTION_BYTES = 1000
-"""Bytes of commands that are sent before the replies are waited for. BIRD 2.0.12 reads into a buffer of 1 kB, and takes
-one that is full, because it has not come round to the commands in it, for the end of the connection (measured)."""
+"""Maximum bytes of pipelined commands. BIRD 2.0.12 closes the connection when its 1 kB read buffer fills (measured)."""
 
 
 class _Connection:
-    """An open socket past its greeting, with the replies that came in but were not asked for yet."""
+    """An open control connection, with a queue of parsed replies that were not consumed yet."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, max_reply_bytes: int) -> None:
         self.reader = reader
@@ -28,16 +27,16 @@ class _Connection:
 
     @property
     def usable(self) -> bool:
-        """False once BIRD has closed it, or when something lies in it that nobody asked for."""
+        """False if BIRD has closed the connection or sent unsolicited data."""
         if self.reader.at_eof() or self.writer.is_closing() or self._ready or not self._parser.idle:
             return False
-        # The event loop may not have come round to see the end yet: ask the kernel.
+        # The event loop may not have processed the EOF yet, so poll the socket.
         poll = select.poll()
         poll.register(self.writer.get_extra_info("socket").fileno(), select.POLLRDHUP)
         return not poll.poll(0)
 
     async def reply(self) -> Reply:
-        """The next reply. Raises EOFError when BIRD closes instead, OSError, ProtocolError."""
+        """Wait for and return BIRD's next reply. Raises EOFError if BIRD disconnects, OSError or ProtocolError."""
         while not self._ready:
             data = await self.reader.read(_READ_BYTES)
             if not data:
@@ -72,10 +71,10 @@ class BirdClient:
         self._lock = asyncio.Lock()
         self._connection: _Connection | None = None
         self.process = ""
-        """Which process answered last: another text after each start of BIRD, the same one for as long as it runs."""
+        """An id of the BIRD process that replied last. It changes only when BIRD restarts."""
 
     async def command(self, text: str, *, timeout_s: float | None = None) -> Reply:
-        """Send one command and return BIRD's reply, a refusal too (see `Reply.refused`).
+        """Send one command and return BIRD's reply, even if it is an error reply (see `Reply.refused`).
 
         `timeout_s` replaces the client's deadline for this one exchange. Raises ValueError for an
         empty text or one with control characters, BirdUnreachable, BirdTimeout, ProtocolError.
@@ -84,10 +83,10 @@ class BirdClient:
         return reply
 
     async def commands(self, texts: Sequence[str], *, timeout_s: float | None = None) -> tuple[Reply, ...]:
-        """Send several commands, as many at a time as BIRD can take, and return their replies in order.
+        """Pipeline several commands and return their replies in order.
 
-        BIRD does them one after the other, the later ones also when an earlier one was refused.
-        Raises as `command` does; after BirdTimeout or BirdUnreachable with `sent` any may have been done.
+        BIRD executes them in sequence and continues after a refusal. Raises as `command` does. If BirdTimeout or
+        BirdUnreachable has `sent` set, any of the commands may have been executed.
         """
         for text in texts:
             _check(text)
@@ -115,10 +114,10 @@ class BirdClient:
         done = False
         try:
             replies: list[Reply] = []
-            for some in _portions([f"{text}\n".encode() for text in texts]):
-                connection.writer.write(b"".join(some))
+            for batch in _batches([f"{text}\n".encode() for text in texts]):
+                connection.writer.write(b"".join(batch))
                 await connection.writer.drain()
-                replies += [await connection.reply() for _ in some]
+                replies += [await connection.reply() for _ in batch]
             done = True
         finally:
             if not done:
@@ -148,7 +147,7 @@ class BirdClient:
         except BaseException:
             writer.transport.abort()
             raise
-        self.process = await asyncio.to_thread(_made, self.socket_path)
+        self.process = await asyncio.to_thread(_process_id, self.socket_path)
         return connection
 
     def _drop(self) -> None:
@@ -157,8 +156,8 @@ class BirdClient:
             self._connection = None
 
 
-def _portions(lines: Sequence[bytes]) -> Iterator[list[bytes]]:
-    """The lines in groups that fit BIRD's buffer, each line in order; one that is longer is by itself."""
+def _batches(lines: Sequence[bytes]) -> Iterator[list[bytes]]:
+    """Split lines, in order, into batches that fit BIRD's buffer. An oversized line is a batch of its own."""
     group: list[bytes] = []
     for line in lines:
         if group and sum(map(len, group)) + len(line) > PORTION_BYTES:
@@ -176,11 +175,11 @@ def _check(text: str) -> None:
         raise ValueError(f"a command must be one line without control characters: {text!r}")
 
 
-def _made(socket_path: Path) -> str:
-    """When and as what the socket was made, which BIRD does once, at its start. Raises OSError.
+def _process_id(socket_path: Path) -> str:
+    """Identify the BIRD process by the inode and ctime of its socket, which it creates at start. Raises OSError.
 
-    "Last reboot" of `show status` is no such mark: BIRD reckons it anew at each question from two clocks, so it differs
-    by a microsecond between two answers, and by whatever the time of day was set by (measured, 2.0.12).
+    "Last reboot" in `show status` is unsuitable. BIRD recomputes it from two clocks, so it jitters by a microsecond and
+    shifts when the wall clock is set (measured with 2.0.12).
     """
     found = socket_path.stat()
     return f"{found.st_dev}.{found.st_ino}.{found.st_ctime_ns}"

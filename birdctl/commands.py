@@ -1,7 +1,7 @@
-"""BIRD's commands as typed calls, decided by reply code.
+"""BIRD's commands as typed calls. Results are determined by reply code, not by text.
 
-Every call raises BirdUnreachable, BirdTimeout and ProtocolError as the client does, and BirdRefused
-when BIRD says no. All orders are idempotent: after an indeterminate failure they may be given again.
+Every call can raise the client's BirdUnreachable, BirdTimeout and ProtocolError, and BirdRefused for an error reply.
+All commands are idempotent, so they can be retried after an indeterminate failure.
 """
 
 import re
@@ -29,7 +29,7 @@ _BFD_ROW_WORDS = 6
 
 
 class Reconfigure(Enum):
-    """How far `configure` has come when it answers. All three are a yes."""
+    """The progress of `configure` when BIRD replies. Every value means that the configuration was accepted."""
 
     DONE = "done"
     IN_PROGRESS = "in progress"
@@ -40,10 +40,10 @@ class Reconfigure(Enum):
 
 @dataclass(frozen=True, slots=True)
 class BirdStatus:
-    """`show status`, and which process said so (`BirdClient.process`).
+    """The output of `show status`, plus the process id from `BirdClient.process`.
 
-    `last_reconfiguration` is BIRD's own text, of the wall clock: the same text means the same configuration, another
-    may mean no more than that BIRD reckoned the same instant a little differently.
+    `last_reconfiguration` is BIRD's wall-clock text. Equal text means the same configuration; different text may be
+    only rounding jitter.
     """
 
     version: str
@@ -54,9 +54,9 @@ class BirdStatus:
 
 @dataclass(frozen=True, slots=True)
 class ProtocolState:
-    """A row of `show protocols`. `since` is the instant of the last state change, for equality only.
+    """A row of BIRD's `show protocols`. For a BGP session, `up` means Established.
 
-    `up` is BIRD's protocol state; of a BGP session it means Established. `info` is free text, for people.
+    `since` is the time of the last state change; compare it only for equality. `info` is free text for display.
     """
 
     name: str
@@ -85,19 +85,19 @@ class BfdSession:
 
     @property
     def up(self) -> bool:
-        """Whether the session is Up."""
+        """Whether this BFD session is in state Up."""
         return self.state == "Up"
 
 
 class Bird:
-    """Commands and questions for one BIRD."""
+    """The typed command interface of one BIRD."""
 
     def __init__(self, client: BirdClient) -> None:
         self.client = client
 
     @property
     def process(self) -> str:
-        """Which process answered last, see `BirdClient.process`."""
+        """An id of the BIRD process that replied last; see `BirdClient.process`."""
         return self.client.process
 
     async def check(self, path: Path | None = None) -> None:
@@ -109,7 +109,7 @@ class Bird:
         _accepted(command, await self.client.command(command))
 
     async def configure(self) -> Reconfigure:
-        """Load the configuration file; where a filter changed, routes are asked for or sent again.
+        """Make BIRD reload its configuration file and re-import or re-export the routes of changed filters.
 
         Sessions whose own settings did not change stay up (route refresh, RFC 2918). Any protocol that was
         enabled or disabled by command goes back to what the file says.
@@ -117,7 +117,7 @@ class Bird:
         return await self._configure("configure")
 
     async def configure_soft(self) -> Reconfigure:
-        """As `configure`, but a changed filter serves for later routes only."""
+        """Like `configure`, but changed filters apply only to later route updates."""
         return await self._configure("configure soft")
 
     async def _configure(self, command: str) -> Reconfigure:
@@ -127,23 +127,17 @@ class Bird:
         return Reconfigure.IN_PROGRESS if reply.has(Code.RECONFIGURATION_IN_PROGRESS) else Reconfigure.DONE
 
     async def enable(self, *names: str) -> tuple[bool, ...]:
-        """Enable protocols, many at a time; true where this call changed it. Refused (8003) if unknown.
-
-        Lasts until the next `configure`: the file is the truth.
-        """
+        """Enable protocols until the next `configure`. Returns whether each changed; unknown names raise (8003)."""
         return await self.switch(enable=names, disable=())
 
     async def disable(self, *names: str) -> tuple[bool, ...]:
-        """Disable protocols, many at a time; true where this call changed it. Refused (8003) if unknown.
-
-        Lasts until the next `configure`: the file is the truth.
-        """
+        """Disable protocols until the next `configure`. Returns whether each changed; unknown names raise (8003)."""
         return await self.switch(enable=(), disable=names)
 
     async def switch(self, *, enable: tuple[str, ...], disable: tuple[str, ...]) -> tuple[bool, ...]:
-        """Disable, then enable, many at a time. One bool per name, the disabled ones first.
+        """Disable, then enable protocols in one batch. Returns whether each changed, the disabled ones first.
 
-        All commands are given also when one of them is refused; then the first refusal is raised.
+        All commands are sent even if one is refused; the first refusal is then raised.
         """
         # A quoted name is answered 8003 when unknown, a bare one 9001 like any syntax error.
         commands = [f"disable {_quoted(name)}" for name in disable] + [f"enable {_quoted(name)}" for name in enable]
@@ -153,7 +147,7 @@ class Bird:
         return tuple(reply.has(Code.ENABLED) or reply.has(Code.DISABLED) for reply in replies)
 
     async def status(self) -> BirdStatus:
-        """Version, router id, and when this process and its configuration began."""
+        """Return the version, router id, process id and time of the last reconfiguration."""
         reply = _accepted("show status", await self.client.command("show status"))
         facts = reply.texts(Code.UPTIME)
         return BirdStatus(
@@ -164,12 +158,12 @@ class Bird:
         )
 
     async def protocols(self) -> tuple[ProtocolState, ...]:
-        """All protocols, in BIRD's order."""
+        """Return the state of every BIRD protocol instance, in the order of `show protocols`."""
         reply = _accepted("show protocols", await self.client.command("show protocols"))
         return tuple(_protocol_row(text) for text in reply.texts(Code.PROTOCOL_ROW))
 
     async def bfd_sessions(self) -> tuple[BfdSession, ...]:
-        """All BFD sessions of all BFD protocols; () when no BFD protocol runs."""
+        """Return all of BIRD's BFD sessions, or an empty tuple if no BFD protocol is running."""
         reply = await self.client.command("show bfd sessions")
         if reply.code == Code.PARSE_ERROR:
             # 2.0.12 answers 9001 "There is no BFD protocol running" to a command that has no other fault.
@@ -178,7 +172,7 @@ class Bird:
         return tuple(session for row in rows if (session := _bfd_row(row)) is not None)
 
     async def exported(self, protocol: str) -> tuple[Network, ...]:
-        """The prefixes that this protocol's neighbour has been sent now; () when its session is down.
+        """Return the prefixes that BIRD exports to this protocol's neighbour; empty if the session is down.
 
         Refused (9001) when there is no such protocol.
         """
@@ -189,7 +183,10 @@ class Bird:
         return _networks(command, reply)
 
     async def routes(self, protocol: str) -> tuple[Network, ...]:
-        """The prefixes that came from this protocol, selected or not; refused (9001) if there is none such."""
+        """Return the prefixes of all routes from this protocol, best or not.
+
+        Raises BirdRefused (9001) if the protocol does not exist.
+        """
         command = f"show route protocol {reference(protocol)}"
         return _networks(command, await self.client.command(command))
 
@@ -254,7 +251,7 @@ def _bfd_row(text: str) -> BfdSession | None:
 
 @lru_cache(maxsize=65536)
 def network(word: str) -> Network:
-    """A prefix as BIRD writes it. Remembered: the same come by all day. Raises ValueError."""
+    """Parse an IP prefix into a network object, with a cache because the same ones recur. Raises ValueError."""
     return ip_network(word)
 
 

@@ -1,10 +1,10 @@
-"""Errors between us and BIRD: one small tree, caught at one place."""
+"""The exceptions raised by this package."""
 
 from pathlib import Path
 
 
 class BirdError(Exception):
-    """Anything that kept BIRD from doing, or telling, what it was asked."""
+    """Base class of all errors in configuring or querying BIRD."""
 
 
 class ProtocolError(BirdError):
@@ -12,7 +12,7 @@ class ProtocolError(BirdError):
 
 
 class BirdFileUnwritable(BirdError):
-    """A file that BIRD reads could not be written: what is in force, and what it says, is as it was."""
+    """A configuration file could not be written. The file and the running configuration are unchanged."""
 
     def __init__(self, path: Path, error: OSError) -> None:
         self.path = path
@@ -20,25 +20,24 @@ class BirdFileUnwritable(BirdError):
 
 
 class BirdUnreachable(BirdError):
-    """No BIRD answers at this socket: absent, refused, or the connection ended in mid-command.
+    """The control socket is missing, refused the connection, or closed during a command.
 
-    `sent` is true when commands had been written before the connection ended: they may have been
-    done, so read back before deciding.
+    If `sent` is true, the commands may have been executed and the caller must read the state back.
     """
 
     def __init__(self, path: Path, reason: str, *, sent: bool = False) -> None:
         self.path = path
         self.reason = reason
         self.sent = sent
-        doubt = "; what was asked may have been done, read back" if sent else ""
-        super().__init__(f"BIRD at {path} is unreachable: {reason}{doubt}; see whether its service runs")
+        doubt = "; the command may have been executed" if sent else ""
+        super().__init__(f"BIRD at {path} is unreachable: {reason}{doubt}; check that its service is running")
 
 
 class BirdTimeout(BirdError):
-    """BIRD did not answer within the deadline (seconds): indeterminate when `sent` is true.
+    """BIRD did not reply in time.
 
-    With `sent` the commands were written and may yet be done, when BIRD runs again: read back before
-    deciding. Without it they were not, and will not be.
+    If `sent` is true, the commands may still be executed and the caller must read the state back. Otherwise they were
+    never sent.
     """
 
     def __init__(self, path: Path, doing: str, timeout_s: float, *, sent: bool) -> None:
@@ -46,14 +45,14 @@ class BirdTimeout(BirdError):
         self.doing = doing
         self.timeout_s = timeout_s
         self.sent = sent
-        outcome = "it may have been done, read back" if sent else "it was not sent"
+        outcome = "it may have been executed" if sent else "it was not sent"
         super().__init__(f"BIRD at {path} did not answer {doing!r} within {timeout_s:g} s: {outcome}")
 
 
 class BirdRefused(BirdError):
-    """BIRD understood and said no: an 8xxx or 9xxx reply.
+    """BIRD rejected a command with an 8xxx or 9xxx reply.
 
-    `text` is BIRD's own; for a configuration it begins with FILE:LINE:COLUMN.
+    `text` is BIRD's message. For a configuration error it starts with FILE:LINE:COLUMN.
     """
 
     def __init__(self, code: int, text: str, command: str) -> None:
@@ -64,9 +63,9 @@ class BirdRefused(BirdError):
 
 
 class BirdUnsettled(BirdError):
-    """BIRD took the configuration, and what it exports still differs from it after the time to settle (seconds).
+    """BIRD accepted the configuration, but its exports did not converge within `settle_s`.
 
-    `differences` says for each what is missing or too much, and at which session.
+    `differences` lists the missing and surplus protocols, and prefixes per session.
     """
 
     def __init__(self, path: Path, differences: tuple[str, ...], settle_s: float) -> None:
@@ -74,6 +73,6 @@ class BirdUnsettled(BirdError):
         self.differences = differences
         self.settle_s = settle_s
         super().__init__(
-            f"BIRD at {path} has not settled after {settle_s:g} s: {'; '.join(differences)}; "
+            f"BIRD at {path} has not converged after {settle_s:g} s: {'; '.join(differences)}; "
             "see `show protocols all` of these protocols"
         )

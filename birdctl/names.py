@@ -1,10 +1,9 @@
-"""Names of BIRD protocols that are ours.
+"""Builds the names of the protocols and filters that bgplb defines in BIRD.
 
-BIRD 2.0.12 takes symbols of at most 63 characters, [A-Za-z_][A-Za-z0-9_]* unless quoted. A pool is a
-DNS label or name of up to 63 characters with `-` and `.`, so names are mapped, injectively: lower
-case letters and digits stand for themselves, `-` becomes `_`, any other character `X` and its bytes
-in hex. What would not fit is cut and ends with `H` and a 80-bit digest; `H` appears nowhere else.
-The fixed beginning keeps a name from being one of BIRD's keywords (`exp`, `other`).
+BIRD 2.0.12 takes symbols of at most 63 characters, [A-Za-z_][A-Za-z0-9_]* unless quoted. Pool names can be as long and
+contain `-` and `.`, so they are escaped without collisions: lower case letters and digits stay, `-` becomes `_`, and
+any other character becomes `X` and its bytes in hex. A name that is too long is truncated and ends with `H` and an
+80-bit digest; `H` appears nowhere else. The prefix `bgplb_` avoids BIRD's keywords (`exp`, `other`).
 """
 
 import hashlib
@@ -17,10 +16,10 @@ MAX_SYMBOL = 63
 
 PREFIX = "bgplb_"
 LOCAL_PREFIX = "local_"
-"""Static protocols of the operator whose names begin so are exported by the gateway."""
+"""The gateway also exports the operator's static protocols whose names have this prefix."""
 
 FABRIC, LOCATOR = f"{PREFIX}fabric", f"{PREFIX}locator"
-"""The gateway's session with the fabric's router, and what it announces there of itself."""
+"""The gateway's BGP session with the fabric router, and the static protocol of its own SRv6 locator."""
 
 _PLAIN = frozenset(string.ascii_lowercase + string.digits)
 _DIGEST_CHARS = 20
@@ -30,7 +29,7 @@ _QUOTABLE = re.compile(r"[A-Za-z0-9_.:-]+")
 
 @lru_cache(maxsize=8192)
 def symbol(kind: str, name: str) -> str:
-    """`bgplb_KIND_NAME` with NAME mapped. Raises ValueError for an empty name."""
+    """Return the BIRD symbol `bgplb_KIND_NAME`, with NAME escaped. Raises ValueError for an empty name."""
     if not name:
         raise ValueError(f"a {kind} without a name cannot be named in BIRD")
     mapped = "".join(_mapped(char) for char in name)
@@ -43,37 +42,37 @@ def symbol(kind: str, name: str) -> str:
 
 
 def pool_protocol(pool: str, version: int) -> str:
-    """The static protocol of a pool's prefixes of one IP version (4 or 6): one of BIRD's channels each."""
+    """Name the static protocol for a pool's prefixes of one IP version (4 or 6)."""
     return symbol(_by_version("pool", version), pool)
 
 
 def segment_protocol(pool: str, turn: int = 0) -> str:
-    """The static protocol of a pool's segments: that of its owner, or of the one that is next by so many turns."""
+    """Name the static protocol for a pool's SRv6 locator. `turn` is the standby rank, or 0 for the owner."""
     return symbol(f"seg{turn}" if turn else "poolseg", pool)
 
 
 def session_protocol(peer: str) -> str:
-    """The BGP protocol of the session with this gateway or edge."""
+    """Return the BIRD protocol name of the BGP session with `peer`, a gateway or an edge."""
     return symbol("bgp", peer)
 
 
 def import_filter(peer: str, version: int) -> str:
-    """The edge's import filter of one session and IP version."""
+    """Return the name of the edge's BIRD import filter for one gateway and IP version."""
     return symbol(_by_version("in", version), peer)
 
 
 def probe_protocol(version: int) -> str:
-    """The gateway's static protocol of its probe addresses."""
+    """Return the name of the static protocol that holds a gateway's probe addresses of one IP version."""
     return PREFIX + _by_version("probe", version)
 
 
 def signal_protocol(version: int) -> str:
-    """The edge's kernel protocol that fills the signal table."""
+    """Return the name of the kernel protocol that exports BGP routes to the table that the edge agent monitors."""
     return PREFIX + _by_version("signal", version)
 
 
 def reference(name: str) -> str:
-    """A protocol's name as a command takes it, quoted when it must be. Raises ValueError when it cannot be a name."""
+    """Return a protocol name for use in a BIRD command, quoted if necessary. Raises ValueError if it is invalid."""
     if _SYMBOL.fullmatch(name):
         return name
     if _QUOTABLE.fullmatch(name):

@@ -1,4 +1,4 @@
-"""BIRD's control protocol without IO: bytes in, replies out.
+"""Parses the byte stream of BIRD's control socket into replies. No I/O.
 
 A reply is one or more lines `NNNN-text` and a last one `NNNN text`. A line that begins with a space
 repeats the code of the line before it. A line that begins with `+` is an unasked log line (after
@@ -18,7 +18,7 @@ _CODE_DIGITS = 4
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One line of a reply: its code (0..9999), its own or the one it continues, and the text after it."""
+    """One line of a BIRD reply: its code (0..9999) and text. A continuation line inherits the previous code."""
 
     code: int
     text: str
@@ -26,19 +26,19 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """One whole reply. `code` is that of the last line; a table ends with 0."""
+    """A complete BIRD reply to one command. `code` is the last line's code, which is 0 after tabular output."""
 
     code: int
     lines: tuple[Line, ...]
 
     @property
     def refused(self) -> bool:
-        """Whether BIRD said no."""
+        """Whether this is an error reply."""
         return is_refusal(self.code)
 
     @property
     def text(self) -> str:
-        """The text of the last line: what a refusal explains itself with."""
+        """The text of the last line, which is the message of an error reply."""
         return self.lines[-1].text
 
     def texts(self, code: int) -> tuple[str, ...]:
@@ -46,7 +46,7 @@ class Reply:
         return tuple(line.text for line in self.lines if line.code == code)
 
     def has(self, code: int) -> bool:
-        """Whether a line has this code."""
+        """Return whether any line of this BIRD reply has the reply code `code`."""
         return any(line.code == code for line in self.lines)
 
 
@@ -69,16 +69,16 @@ class Parser:
 
     @property
     def idle(self) -> bool:
-        """Whether no part of a reply is being held."""
+        """Whether no partial reply is buffered."""
         return not self._rest and not self._lines
 
     def feed(self, data: bytes) -> list[Reply]:
-        """Take more bytes, give the replies they complete. Raises ProtocolError."""
+        """Consume bytes and return the replies they complete. Raises ProtocolError."""
         if self._broken is not None:
             raise ProtocolError(self._broken)
-        *whole, self._rest = (self._rest + data).split(b"\n")
+        *complete, self._rest = (self._rest + data).split(b"\n")
         replies: list[Reply] = []
-        for raw in whole:
+        for raw in complete:
             reply = self._line(raw)
             if reply is not None:
                 replies.append(reply)

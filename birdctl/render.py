@@ -1,4 +1,4 @@
-"""BIRD configuration as text, from plain values. Pure: the same value gives the same bytes.
+"""Renders the BIRD configuration of edges and gateways. No I/O: equal settings give identical text.
 
 Every protocol has a name of ours (`bgplb_*`): an unnamed one would be renumbered by a later
 `configure`, and its session dropped. `strict bind` makes BGP and BFD listen on their own address
@@ -16,7 +16,7 @@ from birdctl import names
 from birdctl.commands import Address, Network
 
 SIGNAL_TABLE = 10177
-"""Kernel table of the edge's signals. No rule reads it; it exists for its netlink events."""
+"""The kernel table to which the edge's BIRD exports routes. No ip rule uses it; it exists for its netlink events."""
 
 _HEADER = "# Written by bgplb; changes made here are lost. The operator's own parts belong in the included files.\n"
 _FIXED = """\
@@ -35,11 +35,10 @@ _GLOB_CHARS = "?*["
 
 @dataclass(frozen=True, slots=True)
 class Bfd:
-    """Timers of BFD (RFC 5880), the same on both ends: a neighbour is down after multiplier x interval.
+    """BFD timers (RFC 5880), equal on both ends. A neighbour is down after multiplier x interval.
 
-    `interval_ms` 10..10000, `multiplier` 2..255. `idle_interval_ms` is how often a session that is not
-    up tries (RFC 5880 section 6.8.3 asks for 1000; tunnels of ours alone carry it, so it is shorter,
-    for a neighbour that comes back).
+    `interval_ms` is 10..10000 and `multiplier` 2..255. `idle_interval_ms` applies while the session is down. It is
+    below the 1000 ms of RFC 5880 section 6.8.3 to detect recovery sooner, which is harmless on our own tunnels.
     """
 
     interval_ms: int = 50
@@ -54,12 +53,11 @@ class Bfd:
 
 @dataclass(frozen=True, slots=True)
 class BgpSession:
-    """One private BGP session.
+    """A BGP session between an edge and a gateway. `name` and `far_asn` are the peer's.
 
-    `name` and `far_asn` are the far end's: a gateway's on the edge, an edge's on the gateway. `accept` matters on the
-    edge only: the exact prefixes taken from this gateway, its probe addresses and the pools it may
-    serve. IP versions in `accept` decide the channels: keep a probe address of each version in use in
-    it from the start, since a new channel restarts the session.
+    `accept` is used only on the edge: the exact probe and pool prefixes imported from this gateway. Its IP versions
+    determine the channels. Adding a channel restarts the session, so include a probe prefix of each version in use from
+    the start.
     """
 
     name: str
@@ -76,12 +74,11 @@ class BgpSession:
 
 @dataclass(frozen=True, slots=True)
 class EdgeConfig:
-    """The edge's private BIRD: takes announcements, exports them to the signal table, sends nothing.
+    """The settings of an edge's dedicated BIRD, which copies gateways' routes to a kernel table and announces none.
 
-    `hold_time_s` 3..65535 (RFC 4271 section 4.2; a changed one drops the sessions). `import_extra` is a
-    file of filter statements of the operator's, run in each session's import filter after our own
-    (`if net = 192.0.2.240/28 then accept;`); in the filter of the other IP version it simply does not
-    match. `local_include` is a file of whole statements of the operator's, at the end. Both must exist.
+    `hold_time_s` is 3..65535 (RFC 4271 section 4.2); changing it resets the sessions. `import_extra` is a file of the
+    operator's filter statements, such as `if net = 192.0.2.240/28 then accept;`. They run after ours in the import
+    filters of both IP versions. `local_include` is a file of top-level statements, included last. Both must exist.
     """
 
     router_id: IPv4Address
@@ -100,19 +97,17 @@ class EdgeConfig:
 
 
 LAST_TURN = 3
-"""A gateway that is not among the next ones is as far from a pool's segments as this one."""
+"""The last standby rank, which is the number of AS path prepends. Gateways without a rank use it too."""
 _WORST_MED = 0xFFFF_FFFF
-"""Of several routes from one AS that are equally long a router takes the one with the least MED (RFC 4271 section
-9.1.2.2)."""
+"""The highest MED. Among equally long paths from one AS, the lowest MED wins (RFC 4271 section 9.1.2.2)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fabric:
-    """The gateway's session with the router of the fabric, on its usual port, 179; `locator` is the gateway's own.
+    """A gateway's BGP session (port 179) with the router of the SRv6 fabric. `locator` is the gateway's own locator.
 
-    The segments of each pool are announced there always, by everybody but the owner with a longer path: so the fabric
-    takes the next one by itself, at the speed of BFD. A former owner that was not told announces them as it did: the
-    one of the higher epoch has the lower MED.
+    Every gateway announces each pool's locator, standbys with a longer AS path, so the fabric fails over by itself at
+    BFD speed. If a former owner keeps announcing, the new owner wins, because each change of owner lowers the MED.
     """
 
     interface: str
@@ -124,12 +119,12 @@ class Fabric:
 
 @dataclass(frozen=True, slots=True)
 class GatewayConfig:
-    """The gateway's private BIRD: announces its probe addresses and what the announcement file says.
+    """The settings of a gateway's dedicated BIRD, which announces probe addresses and the pools in `announce_file`.
 
     It exports static protocols named `bgplb_pool*` and `bgplb_probe*`, and those the operator's
     `local_include` defines with names that begin with `local_`; it imports nothing and touches no
     kernel table. `announce_file` may be absent: then no pool is announced. `probe_prefixes` decide the
-    channels, as `Session.accept` does on the edge.
+    channels, as `BgpSession.accept` does on the edge.
     """
 
     router_id: IPv4Address
@@ -151,31 +146,35 @@ class GatewayConfig:
 
 @dataclass(frozen=True, slots=True)
 class PoolAnnouncement:
-    """One pool on this gateway: prepared, and announced or not."""
+    """A pool's static routes on this gateway, which are enabled only if `announced` is set."""
 
     pool: str
     prefixes: tuple[Network, ...]
     announced: bool
     locator: Network | None = None
-    """Of its segments, for the fabric."""
+    """The pool's SRv6 locator, announced to the fabric."""
     turn: int = 0
-    """Place among those that would take it over; 0 if it has none."""
+    """This gateway's rank among the pool's standbys; 0 if it has none."""
     serves: int = 0
-    """Epoch under which tenants' packets are to come here; 0 if they are not."""
+    """The epoch under which this gateway carries the pool's egress traffic; 0 if it does not."""
 
     def __post_init__(self) -> None:
         if not self.prefixes:
             raise ValueError(f"pool {self.pool} has no prefix to announce")
 
     def protocols(self) -> tuple[str, ...]:
-        """The names of its static protocols: one per IP version, since a static protocol has one channel."""
+        """Return the names of the pool's static BIRD protocols.
+
+        There is one per IP version, since a static protocol has one channel, and one for the SRv6 locator if this
+        gateway carries the pool's egress traffic.
+        """
         segments = (names.segment_protocol(self.pool),) if self.locator is not None and self.serves else ()
         return (*(names.pool_protocol(self.pool, version) for version in _versions(self.prefixes)), *segments)
 
 
 @dataclass(frozen=True, slots=True)
 class Announcements:
-    """All pools that this gateway has a part in: the whole announcement file."""
+    """The content of the announcement file: every pool that this gateway can serve."""
 
     pools: tuple[PoolAnnouncement, ...] = ()
 
@@ -189,7 +188,7 @@ class Announcements:
 
 
 def edge_text(config: EdgeConfig) -> str:
-    """The whole bird.conf of an edge."""
+    """Render the complete bird.conf of an edge."""
     versions = _versions(prefix for session in config.sessions for prefix in session.accept)
     parts = [
         _HEADER + _FIXED + f"router id {config.router_id};\n",
@@ -212,7 +211,7 @@ def edge_text(config: EdgeConfig) -> str:
 
 
 def gateway_text(config: GatewayConfig) -> str:
-    """The whole bird.conf of a gateway."""
+    """Render the complete bird.conf of a gateway."""
     versions = _versions(config.probe_prefixes)
     parts = [
         _HEADER + _FIXED + f"router id {config.router_id};\n",
@@ -239,11 +238,11 @@ def gateway_text(config: GatewayConfig) -> str:
 
 
 def announcements_text(announcements: Announcements) -> str:
-    """The announcement file that a gateway's bird.conf includes."""
+    """Render the pools' static protocols as the file that a gateway's bird.conf includes."""
     return "\n".join([_HEADER, *(_pool_text(pool) for pool in announcements.pools)])
 
 
-@lru_cache(maxsize=4096)  # in a move the text of all pools but one is what it was, and the move waits for it
+@lru_cache(maxsize=4096)  # rendering is on the path of a move, which changes only one pool's text
 def _pool_text(pool: PoolAnnouncement) -> str:
     parts = [
         _static(names.pool_protocol(pool.pool, version), version, pool.prefixes, disabled=not pool.announced)
@@ -254,19 +253,21 @@ def _pool_text(pool: PoolAnnouncement) -> str:
             med = max(_WORST_MED - pool.serves, 0)
             own = names.segment_protocol(pool.pool)
             parts.append(_static(own, 6, [pool.locator], disabled=not pool.announced, med=med))
-        waiting = names.segment_protocol(pool.pool, min(pool.turn or LAST_TURN, LAST_TURN))
-        parts.append(_static(waiting, 6, [pool.locator], disabled=False, preference=100))
+        standby = names.segment_protocol(pool.pool, min(pool.turn or LAST_TURN, LAST_TURN))
+        parts.append(_static(standby, 6, [pool.locator], disabled=False, preference=100))
     return "\n".join(parts)
 
 
 def _fabric(config: GatewayConfig, fabric: Fabric) -> str:
-    turns = "".join(
+    prepends = "".join(
         f'\tif proto ~ "{names.PREFIX}seg{turn}_*" then {{ {f"bgp_path.prepend({config.asn}); " * turn}accept; }}\n'
         for turn in range(1, LAST_TURN + 1)
     )
     return (
         _static(names.LOCATOR, 6, [fabric.locator], disabled=False) + f"filter {names.FABRIC}_out {{\n"
-        f'\tif proto = "{names.LOCATOR}" || proto ~ "{names.PREFIX}poolseg_*" then accept;\n{turns}\treject;\n}}\n'
+        # BIRD 3 sends a MED to another AS only if the export filter itself has set it.
+        "\tif defined(bgp_med) then bgp_med = bgp_med;\n"
+        f'\tif proto = "{names.LOCATOR}" || proto ~ "{names.PREFIX}poolseg_*" then accept;\n{prepends}\treject;\n}}\n'
         f"protocol bgp {names.FABRIC} {{\n"
         f"\tlocal {fabric.local} port {config.bgp_port} as {config.asn};\n"
         f"\tneighbor {fabric.neighbor} as {fabric.far_asn};\n"
@@ -317,7 +318,8 @@ def _bgp_head(session: BgpSession, asn: int, port: int, hold_time_s: int, *, pas
         f"\tdirect;\n\tstrict bind on;\n{passive_line}"
         f"\tbfd on;\n\tgraceful restart off;\n\tlong lived graceful restart off;\n"
         f"\thold time {hold_time_s};\n"
-        "\tconnect delay time 1;\n\tconnect retry time 1;\n\terror wait time 1, 2;\n"
+        # BIRD abandons a TCP handshake after the retry time, so that must exceed the round trip of a congested path.
+        f"\tconnect delay time 1;\n\tconnect retry time {1 if passive else 3};\n\terror wait time 1, 2;\n"
     )
 
 
@@ -330,7 +332,7 @@ def _static(
     preference: int | None = None,
     med: int | None = None,
 ) -> str:
-    # The target never reaches a kernel here; `blackhole` is the one that needs no neighbour to be valid.
+    # These routes are never exported to the kernel. `blackhole` is used because it needs no next hop.
     attributes = "" if med is None else f" {{ bgp_med = {med}; }}"
     routes = "".join(f"\troute {prefix} blackhole{attributes};\n" for prefix in _of_version(prefixes, version))
     disabled_line = "\tdisabled;\n" if disabled else ""
@@ -350,7 +352,7 @@ def _existing(path: Path) -> str:
 
 
 def _optional(path: Path) -> str:
-    # A wildcard that matches nothing is no error to BIRD, a missing file is.
+    # Turn the path into a glob: BIRD accepts one that matches nothing, but not a missing file.
     text = _existing(path)
     return f"{text[:-1]}[{text[-1]}]"
 

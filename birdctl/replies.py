@@ -12,7 +12,7 @@ class Code(IntEnum):
     """The codes that this package reads."""
 
     OK = 0
-    """End of a table, or plainly done."""
+    """End of a table, or success without output."""
     WELCOME = 1
     """Greeting of a new connection."""
     READING_CONFIGURATION = 2
@@ -24,15 +24,15 @@ class Code(IntEnum):
     RECONFIGURATION_QUEUED = 5
     """Accepted; begins when the one in progress has ended."""
     SHUTTING_DOWN = 6
-    """Reconfiguration ignored: BIRD is on its way out. An error to us, though of class 0xxx."""
+    """Reconfiguration ignored because BIRD is shutting down. Treated as an error despite its 0xxx code."""
     ALREADY_DISABLED = 8
     """`disable` found the protocol disabled."""
     DISABLED = 9
-    """`disable` did it."""
+    """The protocol was disabled."""
     ALREADY_ENABLED = 10
     """`enable` found the protocol enabled."""
     ENABLED = 11
-    """`enable` did it."""
+    """The protocol was enabled."""
     STATUS = 13
     """Last line of `show status`."""
     ROUTE_COUNT = 14
@@ -46,17 +46,17 @@ class Code(IntEnum):
     PROTOCOL_ROW = 1002
     """A row of `show protocols`."""
     PROTOCOL_DETAILS = 1006
-    """Details below such a row."""
+    """Detail lines of `show protocols all`."""
     ROUTE_ROW = 1007
     """A row of `show route`, or the name of the table above the rows."""
     UPTIME = 1011
-    """Router id and instants of `show status`."""
+    """The router id and timestamp lines of `show status`."""
     BFD_ROW = 1020
     """A row, or the heading, of `show bfd sessions`."""
     PROTOCOL_HEADING = 2002
     """The heading of `show protocols`."""
     REPLY_TOO_LONG = 8000
-    """BIRD ran out of room for its answer."""
+    """The reply exceeded BIRD's buffer."""
     ROUTE_NOT_FOUND = 8001
     """No such network: an empty list, not a fault."""
     CONFIGURATION_ERROR = 8002
@@ -68,9 +68,9 @@ class Code(IntEnum):
     ACCESS_DENIED = 8007
     """The connection is restricted."""
     PARSE_ERROR = 9001
-    """Not understood; also an unknown (unquoted) name, and `show route exported` of a session that is down."""
+    """Syntax error; also an unknown unquoted name, or `show route exported` for a session that is down."""
 
 
 def is_refusal(code: int) -> bool:
-    """Whether a reply that ends with this code says no."""
+    """Whether a reply that ends with this code is an error."""
     return code >= 8000 or code == Code.SHUTTING_DOWN

@@ -1,5 +1,7 @@
-"""The kernel of one machine: links, addresses, routes, rules, WireGuard, nftables, sysctls, probes.
+"""Manages one host's kernel networking: links, addresses, routes, rules, WireGuard, nftables, sysctls and probes.
 
 Desired and actual state are plain values (:mod:`dataplane.model`); :mod:`dataplane.diff` compares them without IO; the
 other modules are adapters that read the kernel and perform what the comparison asks for.
 """
+
+from dataplane import aliases  # noqa: F401  (installs the import hook)

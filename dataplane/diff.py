@@ -1,8 +1,7 @@
-"""Steps that make one kernel state equal to another: pure, complete, idempotent.
+"""Computes the operations that turn one kernel state into another. No I/O.
 
-Nothing that is not ours is ever named in an operation, but for the kernel's own rules where all of them are gone.
-Where something foreign stands on the very place that ours needs, :class:`~dataplane.errors.Conflict` is raised and no
-operation is returned at all.
+Operations never touch foreign objects, except to restore the kernel's default rules after a flush. If a foreign object
+occupies the place of a desired one, :class:`~dataplane.errors.Conflict` is raised and nothing is returned.
 """
 
 from dataclasses import dataclass
@@ -13,56 +12,56 @@ from dataplane.model import DEFAULT_RULES, Address, KernelState, Link, Route, Ru
 
 @dataclass(frozen=True)
 class CreateLink:
-    """Make an interface that does not exist yet."""
+    """Create an interface."""
 
     link: Link
 
 
 @dataclass(frozen=True)
 class SetLink:
-    """Give an interface of ours its MTU, alias and administrative state."""
+    """Set an interface's MTU, alias and administrative state."""
 
     link: Link
 
 
 @dataclass(frozen=True)
 class DeleteLink:
-    """Remove an interface of ours, with all addresses and routes on it."""
+    """Delete one of our interfaces, with its addresses and routes."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class AddAddress:
-    """Add an address to an interface of ours."""
+    """Add an address to one of our interfaces."""
 
     address: Address
 
 
 @dataclass(frozen=True)
 class DeleteAddress:
-    """Take an address from an interface of ours."""
+    """Remove an address from one of our interfaces."""
 
     address: Address
 
 
 @dataclass(frozen=True)
 class AddRoute:
-    """Add a route where none is; the kernel itself refuses (EEXIST) when something stands there after all."""
+    """Add a new route. The kernel returns EEXIST if one with the same table, prefix and metric exists."""
 
     route: Route
 
 
 @dataclass(frozen=True)
 class ReplaceRoute:
-    """Put the route in place of ours with the same key, in one step without a gap."""
+    """Atomically replace bgplb's route that has the same table, prefix and metric."""
 
     route: Route
 
 
 @dataclass(frozen=True)
 class DeleteRoute:
-    """Remove a route of ours."""
+    """Delete one of our routes."""
 
     route: Route
 
@@ -76,7 +75,7 @@ class AddRule:
 
 @dataclass(frozen=True)
 class DeleteRule:
-    """Remove a policy rule of ours."""
+    """Delete one of our policy rules."""
 
     rule: Rule
 
@@ -97,7 +96,7 @@ class ReplaceNft:
 
 
 RouteOp = AddRoute | ReplaceRoute | DeleteRoute | AddRule | DeleteRule
-"""What can be performed many at once."""
+"""The operations that can be batched in one netlink call."""
 
 Op = (
     CreateLink
@@ -116,7 +115,7 @@ Op = (
 
 
 def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
-    """The operations, in a safe order, that turn `actual` into `desired`.
+    """Return the operations that turn the `actual` kernel state into `desired`, in a safe order.
 
     Additions come before removals: links, addresses, sysctls and the nft table first, then routes and rules, so that a
     rule never selects an empty table; then what is no longer wanted, rules before routes for the same reason.
@@ -124,8 +123,8 @@ def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
     Raises Conflict when a foreign interface, route or rule has the place of a desired one.
     """
     _refuse_conflicts(actual, desired)
-    doomed = frozenset(link.name for link in actual.links if link.ours) - {link.name for link in desired.links}
-    additions, removals = _route_ops(actual, desired, doomed)
+    obsolete = frozenset(link.name for link in actual.links if link.ours) - {link.name for link in desired.links}
+    additions, removals = _route_ops(actual, desired, obsolete)
     rules_to_add = sorted((desired.rules | _lost_defaults(actual.rules)) - actual.rules, key=_rule_order)
     rules_to_delete = sorted((r for r in actual.rules - desired.rules if r.ours), key=_rule_order)
     add_addresses, delete_addresses = _address_ops(actual, desired)
@@ -139,34 +138,36 @@ def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
         *(DeleteRule(rule) for rule in rules_to_delete),
         *removals,
         *delete_addresses,
-        *(DeleteLink(name) for name in sorted(doomed)),
+        *(DeleteLink(name) for name in sorted(obsolete)),
     )
 
 
 def missing(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
-    """Of the same operations those that put back what went, on interfaces that are there; none removes anything.
+    """Return the operations that restore the parts of `desired` missing from `actual`, without removing anything.
 
-    An interface that is just being made has no mark of ours yet, and counts as one that is not there.
+    Interfaces that do not exist are skipped, along with their addresses and routes.
+
+    An interface that is still being created has no alias yet, and is treated as absent.
     """
-    there = {link.name for link in actual.links if link.ours}
+    present = {link.name for link in actual.links if link.ours}
     reachable = KernelState(
-        links=frozenset(link for link in desired.links if link.name in there),
-        addresses=frozenset(address for address in desired.addresses if address.device in there),
-        routes=frozenset(route for route in desired.routes if route.device is None or route.device in there),
+        links=frozenset(link for link in desired.links if link.name in present),
+        addresses=frozenset(address for address in desired.addresses if address.device in present),
+        routes=frozenset(route for route in desired.routes if route.device is None or route.device in present),
         rules=desired.rules,
         sysctls={name: value for name, value in desired.sysctls.items() if name in actual.sysctls},
         nft=actual.nft,
     )
-    return tuple(op for op in diff(actual, reachable) if isinstance(op, _PUTTING_BACK))
+    return tuple(op for op in diff(actual, reachable) if isinstance(op, _RESTORING))
 
 
-_PUTTING_BACK = (SetLink, AddAddress, SetSysctl, AddRoute, AddRule)
+_RESTORING = (SetLink, AddAddress, SetSysctl, AddRoute, AddRule)
 
 
 def _lost_defaults(rules: frozenset[Rule]) -> frozenset[Rule]:
-    """The kernel's own rules, in a family of which every rule but the first and ours is gone (`ip rule flush`).
+    """Return the kernel's default rules for each family that has only rule 0 and ours left (`ip rule flush`).
 
-    No machine finds a way anywhere without them. Where one other rule is left, somebody may have meant it so.
+    The host cannot route without them. If any other rule remains, their removal may have been deliberate.
     """
     lost: set[Rule] = set()
     for family in ("ipv4", "ipv6"):
@@ -182,14 +183,14 @@ def _refuse_conflicts(actual: KernelState, desired: KernelState) -> None:
     for link in sorted(desired.links, key=lambda link: link.name):
         if link.name in foreign_links:
             problems.append(
-                f"interface {link.name} exists but is not ours (alias {foreign_links[link.name].alias!r}, "
-                f"ours begins with 'bgplb:'): remove or rename it, or change interface_prefix"
+                f"interface {link.name} exists but is not managed by bgplb (alias {foreign_links[link.name].alias!r}, "
+                f"expected the prefix 'bgplb:'): remove or rename it, or change interface_prefix"
             )
     foreign_routes = {route.key: route for route in actual.routes if not route.ours}
     for route in sorted((r for r in desired.routes if r.key in foreign_routes), key=_route_order):
         protocol = foreign_routes[route.key].protocol
         problems.append(
-            f"route {route.prefix} in table {route.table} exists with protocol {protocol} (ours is 77): "
+            f"route {route.prefix} in table {route.table} exists with protocol {protocol} (bgplb uses 77): "
             f"remove it, or choose another table"
         )
     if problems:
@@ -221,14 +222,14 @@ def _address_ops(actual: KernelState, desired: KernelState) -> tuple[list[Op], l
     )
 
 
-def _route_ops(actual: KernelState, desired: KernelState, doomed: frozenset[str]) -> tuple[list[Op], list[Op]]:
+def _route_ops(actual: KernelState, desired: KernelState, obsolete: frozenset[str]) -> tuple[list[Op], list[Op]]:
     missing = sorted(desired.routes - actual.routes, key=_route_order)
     surplus = sorted((route for route in actual.routes - desired.routes if route.ours), key=_route_order)
-    # At rest there is neither, and nothing to look up for any of thousands of routes.
+    # In the steady state both lists are empty, which saves indexing thousands of routes.
     present = {route.key for route in actual.routes if route.ours} if missing else set()
     wanted = {route.key for route in desired.routes} if surplus else set()
     additions: list[Op] = [ReplaceRoute(r) if r.key in present else AddRoute(r) for r in missing]
-    return additions, [DeleteRoute(r) for r in surplus if r.key not in wanted and r.device not in doomed]
+    return additions, [DeleteRoute(r) for r in surplus if r.key not in wanted and r.device not in obsolete]
 
 
 def _sysctl_ops(actual: KernelState, desired: KernelState) -> list[Op]:

@@ -1,7 +1,7 @@
-"""Errors of this package, in one tree.
+"""The exceptions raised by this package.
 
-Callers never see an error of pyroute2, asyncio or the operating system: those may be replaced, and their texts say
-neither what was attempted nor what to do next. The cause is always chained.
+They wrap and chain errors of pyroute2, asyncio and the operating system. Those are implementation details, and their
+messages say neither what was attempted nor how to fix it.
 """
 
 import errno as errno_names
@@ -13,13 +13,13 @@ class DataplaneError(Exception):
 
 
 class KernelError(DataplaneError):
-    """The kernel, or a program that speaks to it for us, did not do what was asked."""
+    """An operation failed in the kernel, or in a program such as nft that configures it."""
 
 
 class KernelRefused(KernelError):
-    """The kernel answered and said no: nothing was changed by this operation.
+    """The kernel rejected an operation, which changed nothing.
 
-    ``errno`` is the kernel's number (0 when a program gave only a text), ``op`` what was attempted.
+    ``errno`` is the error number, or 0 if a program gave only a message. ``op`` is the attempted operation.
     """
 
     def __init__(self, errno: int, op: object, detail: str = "") -> None:
@@ -31,17 +31,17 @@ class KernelRefused(KernelError):
 
 
 class KernelTimeout(KernelError):
-    """No answer in time: Indeterminate. It may or may not have been done; read back before deciding anything."""
+    """An operation timed out. It may or may not have been applied, so the caller must read the state back."""
 
     def __init__(self, op: object, seconds: float) -> None:
-        super().__init__(f"no answer within {seconds:g} s to {op}: it may have been done, read back before going on")
+        super().__init__(f"{op} timed out after {seconds:g} s; it may still have been applied")
         self.op = op
 
 
 class Conflict(KernelError):
-    """Something that is not ours stands where ours must be. Nothing was changed; an operator has to decide.
+    """A foreign object occupies a name, route or port that we need. Nothing was changed.
 
-    ``problems`` names each object and says what would resolve it.
+    ``problems`` names each object and tells the operator how to resolve the conflict.
     """
 
     def __init__(self, problems: tuple[str, ...]) -> None:
@@ -59,7 +59,7 @@ class ProgramMissing(KernelError):
 
 
 class FeatureMissing(KernelError):
-    """A feature that was asked for and that this kernel was built without; the text names it."""
+    """The kernel was built without a required feature, which the message names."""
 
 
 class KeyFileError(DataplaneError):
@@ -67,4 +67,4 @@ class KeyFileError(DataplaneError):
 
 
 class NoPublicKey(DataplaneError, ValueError):
-    """A text that is given as a public key, and is none. The error shows it: it is public."""
+    """A string is not a valid WireGuard public key. The message includes it, since it is not secret."""

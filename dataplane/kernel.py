@@ -1,4 +1,4 @@
-"""One port for all that :class:`~dataplane.model.KernelState` describes: read it whole, apply a comparison's result."""
+"""One interface for reading a whole :class:`~dataplane.model.KernelState` and applying a diff to it."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
@@ -12,25 +12,25 @@ from dataplane.rtnetlink.netlink import Netlink
 
 
 class Kernel(Protocol):
-    """A kernel, as far as reconciliation needs it."""
+    """The kernel operations that reconciliation needs."""
 
     async def read(self, tables: Iterable[int], sysctls: Iterable[str] = ()) -> KernelState:
-        """State of the kernel; of sysctls only those named."""
+        """Read the kernel state, limited to the given routing tables and sysctls."""
         ...
 
     async def apply(self, ops: Iterable[Op]) -> None:
-        """Perform in order; stops at the first error, with what came before it done.
+        """Apply operations in order, stopping at the first error without rolling back.
 
-        Routes and rules that follow one another are written together: of those the others are done, too.
+        Consecutive route and rule operations form a batch, the rest of which is applied even if one fails.
         """
         ...
 
 
 class LinuxKernel:
-    """The kernel of one network namespace."""
+    """Reads and changes the links, addresses, routes, rules, nftables table and sysctls of one network namespace."""
 
     def __init__(self, netlink: Netlink, nft: Nft, sysctls: Sysctls) -> None:
-        """All three must be of the same namespace."""
+        """Combine the netlink, nftables and sysctl adapters, which must all use the same network namespace."""
         self.netlink = netlink
         self.nft = nft
         self.sysctls = sysctls
@@ -39,23 +39,21 @@ class LinuxKernel:
     def of(
         cls, namespace: str | None = None, make_link: Callable[[Link], Awaitable[None]] | None = None
     ) -> "LinuxKernel":
-        """The kernel of that namespace, without a store for old sysctl values."""
+        """Create a LinuxKernel for a network namespace. It does not save the original values of sysctls it changes."""
         return cls(Netlink(namespace, make_link=make_link), Nft(namespace), Sysctls(namespace))
 
     async def read(self, tables: Iterable[int], sysctls: Iterable[str] = ()) -> KernelState:
-        """See the port."""
         state = await self.netlink.read(tables)
         return replace(state, nft=await self.nft.read(), sysctls=self.sysctls.read(sysctls))
 
     async def apply(self, ops: Iterable[Op]) -> None:
-        """See the port."""
-        together: list[RouteOp] = []
+        batch: list[RouteOp] = []
         for op in ops:
             if isinstance(op, RouteOp):
-                together.append(op)
+                batch.append(op)
                 continue
-            await self.netlink.change_routes(together)
-            together = []
+            await self.netlink.change_routes(batch)
+            batch = []
             match op:
                 case ReplaceNft(ruleset):
                     await self.nft.apply(ruleset)
@@ -63,13 +61,15 @@ class LinuxKernel:
                     self.sysctls.write(name, value)
                 case _:
                     await self.netlink.apply((op,))
-        await self.netlink.change_routes(together)
+        await self.netlink.change_routes(batch)
 
     async def put_back(self, desired: KernelState, tables: Iterable[int]) -> bool:
-        """Add what is missing and remove nothing; whether anything was missing. Raises KernelError.
+        """Restore the parts of `desired` that the kernel has lost, and return whether anything was missing.
 
-        An interface that is gone is not made anew, and what was on it is left out. nftables are not looked at: that
-        takes a program.
+        Nothing is removed. Raises KernelError.
+
+        Missing interfaces, and their addresses and routes, are not recreated. nftables is skipped, as it needs a
+        subprocess.
         """
         actual = await self.netlink.read(tables)
         actual = replace(actual, sysctls=self.sysctls.read(desired.sysctls))
@@ -79,5 +79,5 @@ class LinuxKernel:
         return bool(ops or lost_links)
 
     async def close(self) -> None:
-        """Close what is kept open."""
+        """Close the netlink sockets."""
         await self.netlink.close()

@@ -1,4 +1,4 @@
-"""Plain values for what a kernel holds and for what it should hold.
+"""Value types that describe the actual and the desired network state of a kernel.
 
 All are frozen and hashable, in one canonical spelling (addresses and prefixes as :mod:`ipaddress` prints them), so that
 two states are equal exactly when the kernels are.
@@ -14,7 +14,7 @@ ROUTE_PROTOCOL = 77
 """Route and rule protocol number that marks what is ours (rtnetlink ``rtm_protocol``, 0..255)."""
 
 LAST_RULES = (32764, 32765)
-"""Priorities of what is asked after everybody else's rules, just before the main table."""
+"""Priorities of our rules that are evaluated after all foreign rules, just before the main table."""
 
 FABRIC_RULE = 977
 """Priority of the rule for packets into the fabric: before 1000, where a VRF would keep them (ip-vrf(8))."""
@@ -36,14 +36,14 @@ _IPV6_DEFAULT_METRIC = 1024
 
 @lru_cache(maxsize=65536)
 def canonical(prefix: str) -> tuple[str, Family]:
-    """A prefix as `ipaddress` prints it, and its family. Remembered: with many pools the same ones come by all day."""
+    """Return an IP prefix's canonical text and address family. Cached, as each reconciliation sees the same ones."""
     network = ip_network(prefix)
     return str(network), "ipv4" if network.version == 4 else "ipv6"
 
 
 @lru_cache(maxsize=4096)
 def _interface(cidr: str) -> str:
-    """An address with its prefix length, as `ipaddress` prints it."""
+    """Return an ADDRESS/LENGTH string in the canonical form that `ipaddress` prints."""
     return str(ip_interface(cidr))
 
 
@@ -65,7 +65,7 @@ class Route:
     source: str | None = None
     metric: int | None = None
     encap: str | None = None
-    """SRv6 that is done to its packets, see :mod:`dataplane.rtnetlink.segments`."""
+    """The route's SRv6 encapsulation or action; see :mod:`dataplane.rtnetlink.srv6`."""
 
     def __post_init__(self) -> None:
         prefix, family = canonical(self.prefix)
@@ -82,17 +82,17 @@ class Route:
 
     @property
     def family(self) -> Family:
-        """Family of the prefix."""
+        """The address family (IPv4 or IPv6) of the route's destination prefix."""
         return canonical(self.prefix)[1]
 
     @property
     def key(self) -> tuple[int, str, int | None]:
-        """Identity of a route in the kernel: two with one key can't both exist."""
+        """The (table, prefix, metric) that identifies the route in the kernel, where it must be unique."""
         return (self.table, self.prefix, self.metric)
 
     @property
     def ours(self) -> bool:
-        """Whether the protocol says that we made it."""
+        """Whether the route has bgplb's protocol number."""
         return self.protocol == ROUTE_PROTOCOL
 
 
@@ -100,8 +100,8 @@ class Route:
 class Rule:
     """One policy rule. ``fwmark`` is compared under ``fwmask`` (None: all 32 bits).
 
-    ``came_in`` is the interface that packets come in through. ``shortest``: the least bits that a route's prefix must
-    have to count, so that with 1 a default route is none (``suppress_prefixlength`` is one less).
+    ``came_in`` is the input interface (``iif``). ``shortest`` is the minimum prefix length of a matching route, so 1
+    excludes the default route. It equals ``suppress_prefixlength`` plus one.
     """
 
     family: Family
@@ -125,7 +125,7 @@ class Rule:
 
     @property
     def ours(self) -> bool:
-        """Whether priority and protocol both say that we made it."""
+        """Whether the rule has bgplb's protocol number and one of its priorities."""
         return self.protocol == ROUTE_PROTOCOL and self.priority in RULE_PRIORITIES
 
 
@@ -138,7 +138,7 @@ DEFAULT_RULES = frozenset(
         Rule("ipv6", 32766, TABLE_MAIN, protocol=_KERNEL),
     }
 )
-"""The rules of a namespace that is made anew, but for the first of each family, which can't be flushed."""
+"""The default rules of a new namespace, except those at priority 0, which a flush leaves in place."""
 
 
 @dataclass(frozen=True)
@@ -154,26 +154,30 @@ class Address:
 
 @dataclass(frozen=True)
 class Link:
-    """A network interface. ``mtu`` in bytes. ``kind`` is what we make; a foreign one may carry any other word."""
+    """A network interface. ``mtu`` is in bytes. Foreign interfaces may have a ``kind`` outside `LinkKind`."""
 
     name: str
     kind: LinkKind | str
     mtu: int
     alias: str = ""
     up: bool = True
+    master: str = field(default="", compare=False)
+    """Read only: the VRF or bridge that the interface belongs to."""
+    vrf_table: int = field(default=0, compare=False)
+    """Read only: the routing table, if the interface is a VRF."""
 
     @property
     def ours(self) -> bool:
-        """Whether the alias says that we made it."""
+        """Whether the interface has bgplb's alias prefix."""
         return self.alias.startswith(ALIAS_PREFIX)
 
 
 @dataclass(frozen=True)
 class KernelState:
-    """State of one network namespace, as it is or as it should be: all that we look at.
+    """The actual or desired state of one network namespace.
 
-    ``nft`` is the normalised text of table ``inet bgplb`` (see :mod:`dataplane.nft.rules`), None when it is absent.
-    ``sysctls`` maps dotted names to values; a desired state names only those that must have a value.
+    ``nft`` is the normalised text of table ``inet bgplb`` (see :mod:`dataplane.nft.rules`), None if it is absent.
+    ``sysctls`` maps dotted names to values; a desired state lists only the required ones.
     """
 
     links: frozenset[Link] = frozenset()

@@ -1,52 +1,117 @@
-"""Telling the neighbours on a link that an address is here now: gratuitous ARP (RFC 5227) and its like in IPv6.
+"""Sends and receives address announcements on a link: gratuitous ARP and unsolicited neighbour advertisements.
 
-Who knows the address already takes the new place at once; without it, he would send to the old one until he asks again.
+Without one, neighbours send to an address's former holder until their cache entry expires.
 """
 
 import socket
 import struct
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from dataplane.errors import KernelRefused
 from dataplane.host.capabilities import Capability, raised
+from dataplane.host.readable import Readable
+from dataplane.probe.icmp import checksum
 
-_ALL, _ALL_IPV6_NODES = b"\xff" * 6, b"\x33\x33\x00\x00\x00\x01"
+_BROADCAST, _ALL_IPV6_NODES = b"\xff" * 6, b"\x33\x33\x00\x00\x00\x01"
 _ARP, _IPV6 = 0x0806, 0x86DD
-_REPLY, _OVERRIDE, _ICMPV6 = 2, 0x2000_0000, 58
+_REPLY, _ADVERTISEMENT, _OVERRIDE, _ICMPV6 = 2, 136, 0x2000_0000, 58
+_ICMP6_FILTER = 1
+_ARP_FRAME = struct.Struct("!22x6s4s6x4s")
+"""Sender's MAC, sender's address, target address."""
+_ADVERTISEMENT_BODY = struct.Struct("!B3xI16s2x6s")
+"""Type, flags, target address, target's MAC."""
+_READ_LIMIT = 512
 
 
 def arp(mac: bytes, address: IPv4Address) -> bytes:
-    """The whole frame: an answer that nobody asked for."""
-    ours = mac + address.packed
-    return _ALL + mac + struct.pack("!HHHBBH", _ARP, 1, 0x0800, 6, 4, _REPLY) + ours + _ALL + address.packed
+    """Build the Ethernet frame of a gratuitous ARP reply that maps `address` to `mac`."""
+    header = _BROADCAST + mac + struct.pack("!HHHBBH", _ARP, 1, 0x0800, 6, 4, _REPLY)
+    return header + mac + address.packed + _BROADCAST + address.packed
 
 
 def advertisement(mac: bytes, address: IPv6Address) -> bytes:
-    """The whole frame: a neighbour advertisement to all nodes that replaces what they know (RFC 4861 section 7.2.6)."""
-    everybody = IPv6Address("ff02::1").packed
+    """The Ethernet frame of an unsolicited neighbour advertisement with the Override flag (RFC 4861 section 7.2.6)."""
+    ends = address.packed + IPv6Address("ff02::1").packed
     body = address.packed + b"\x02\x01" + mac
-    told = struct.pack("!BBHI", 136, 0, 0, _OVERRIDE) + body
-    summed = _checksum(address.packed + everybody + struct.pack("!II", len(told), _ICMPV6) + told)
-    told = struct.pack("!BBHI", 136, 0, summed, _OVERRIDE) + body
-    header = struct.pack("!IHBB", 6 << 28, len(told), _ICMPV6, 255) + address.packed + everybody
-    return _ALL_IPV6_NODES + mac + struct.pack("!H", _IPV6) + header + told
-
-
-def _checksum(data: bytes) -> int:
-    """The Internet checksum (RFC 1071) of an even number of bytes."""
-    total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return ~total & 0xFFFF
+    message = struct.pack("!BBHI", _ADVERTISEMENT, 0, 0, _OVERRIDE) + body
+    summed = checksum(ends + struct.pack("!II", len(message), _ICMPV6) + message)
+    message = struct.pack("!BBHI", _ADVERTISEMENT, 0, summed, _OVERRIDE) + body
+    header = struct.pack("!IHBB", 6 << 28, len(message), _ICMPV6, 255) + ends
+    return _ALL_IPV6_NODES + mac + struct.pack("!H", _IPV6) + header + message
 
 
 def tell(interface: str, address: str) -> None:
-    """Tell them now. Raises KernelRefused."""
-    found = ip_address(address)
+    """Send one gratuitous ARP or unsolicited NA for `address` on `interface`. Raises KernelRefused."""
     try:
         with raised(Capability.NET_RAW), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as link:
             link.bind((interface, 0))
-            mac: bytes = link.getsockname()[4]
-            link.send(arp(mac, found) if isinstance(found, IPv4Address) else advertisement(mac, found))
+            _send(link, address)
     except OSError as error:
-        raise KernelRefused(error.errno or 0, f"tell the neighbours on {interface} of {address}") from error
+        raise KernelRefused(error.errno or 0, f"announce {address} on {interface}") from error
+
+
+def _send(link: socket.socket, address: str) -> None:
+    mac, parsed = link.getsockname()[4], ip_address(address)
+    link.send(arp(mac, parsed) if isinstance(parsed, IPv4Address) else advertisement(mac, parsed))
+
+
+class Announcer:
+    """Sends gratuitous ARP and unsolicited NA on one interface, and calls `on_claim(address, mac)` on receiving one.
+
+    Announcements with the interface's own MAC are ignored.
+    """
+
+    def __init__(self, interface: str, on_claim: Callable[[str, str], None]) -> None:
+        """Open raw ARP and ICMPv6 sockets on `interface` and start listening. Raises KernelRefused."""
+        self._interface, self._on_claim = interface, on_claim
+        try:
+            with ExitStack() as stack:
+                self._link = stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
+                self._link.setblocking(False)
+                self._link.bind((interface, _ARP))
+                stack.callback(Readable(self._link.fileno(), self._read_arp).close)
+                with suppress(OSError):  # a host without IPv6
+                    self._icmp = stack.enter_context(socket.socket(socket.AF_INET6, socket.SOCK_RAW, _ICMPV6))
+                    self._icmp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+                    blocked = [0xFFFFFFFF] * 8
+                    blocked[_ADVERTISEMENT // 32] ^= 1 << _ADVERTISEMENT % 32
+                    self._icmp.setsockopt(_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *blocked))
+                    stack.callback(Readable(self._icmp.fileno(), self._read_advertisements).close)
+                self.close = stack.pop_all().close
+        except OSError as error:
+            raise KernelRefused(error.errno or 0, f"open an AF_PACKET socket on {interface}") from error
+
+    def is_on(self, interface: str) -> bool:
+        """Return whether the ARP socket is bound to `interface`; False if the interface has since been recreated."""
+        return bool(self._link.getsockname()[0] == interface)
+
+    def announce(self, address: str) -> None:
+        """Send one gratuitous ARP or unsolicited NA for `address`. Raises KernelRefused."""
+        try:
+            _send(self._link, address)
+        except OSError as error:
+            raise KernelRefused(error.errno or 0, f"announce {address} on {self._interface}") from error
+
+    def _read_arp(self) -> None:
+        for mac, sender, target in map(_ARP_FRAME.unpack, _pending(self._link, _ARP_FRAME.size)):
+            if sender == target:
+                self._claimed(sender, mac)
+
+    def _read_advertisements(self) -> None:
+        for kind, flags, target, mac in map(_ADVERTISEMENT_BODY.unpack, _pending(self._icmp, _ADVERTISEMENT_BODY.size)):
+            if (kind, flags) == (_ADVERTISEMENT, _OVERRIDE):
+                self._claimed(target, mac)
+
+    def _claimed(self, address: bytes, mac: bytes) -> None:
+        if mac != self._link.getsockname()[4]:
+            self._on_claim(str(ip_address(address)), mac.hex(":"))
+
+
+def _pending(source: socket.socket, size: int) -> Iterator[bytes]:
+    """Yield the first `size` bytes of each packet queued on the socket, skipping shorter packets. Never blocks."""
+    with suppress(OSError):
+        for _ in range(_READ_LIMIT):
+            if len(data := source.recv(size, socket.MSG_DONTWAIT)) == size:
+                yield data

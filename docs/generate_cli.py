@@ -1,4 +1,4 @@
-"""Write docs/cli.md from the command line itself: `python docs/generate_cli.py`."""
+"""Write docs/reference/cli.md from the command line itself: `python docs/generate_cli.py`."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,18 +8,18 @@ import typer.main
 
 from orchestrator.cli.main import app
 
-FILE = Path(__file__).resolve().parent / "cli.md"
+FILE = Path(__file__).resolve().parent / "reference" / "cli.md"
 WIDTH = 100
 
 HEAD = """# Command line
 
-Generated from the commands; do not edit. `bgplb COMMAND --help` shows the same. `bgplb lab` and `bgplb verify` are not
-here; see their `--help`.
+Generated from the commands; do not edit. `bgplb COMMAND --help` shows the same. For the lab, see
+`bgplb lab --help`.
 
 - Commands that need etcd take its address from `--config FILE`, `BGPLB_CONFIG`, or the first of `cli.yaml`,
   `orchestrator.yaml`, `edge-agent.yaml`, `node-agent.yaml` in `/etc/bgplb`.
 - `-o json` has the field `"schema": 1`. Every view shows the age of its data.
-- An order waits 10 s for the leader's answer; then it is cancelled.
+- A request waits 10 s for the leader's answer; then it is cancelled.
 
 | exit | meaning |
 | --- | --- |

@@ -5,17 +5,20 @@ state without a place is an error; an arrow without a bend is drawn straight, so
 """
 
 from collections.abc import Iterable, Mapping
+from copy import copy
 from dataclasses import dataclass, field
 from html import escape
-from itertools import pairwise
+from itertools import pairwise, permutations
 from math import hypot
 from pathlib import Path
 from typing import Any
 
-from fsm.diagram import dot, markdown_table, mermaid, ordered_arrows
+from fsm.diagram import arrows, dot, markdown_table, mermaid, ordered_arrows
 from fsm.events import PoolEvent as E
+from fsm.policy.table import POLICY
+from fsm.policy.table import PolicyState as P
 from fsm.pool import POOL
-from fsm.table import Table
+from fsm.table import Row, Table
 from fsm.types import PoolState as S
 
 DOCS = Path(__file__).resolve().parent
@@ -235,13 +238,13 @@ def _box(at: Point, name: str, fill: str = "#ffffff", dashed: bool = False) -> l
 
 STORY = (
     (S.ACTIVE_HEALTHY, "", ("gw-a serves", "gw-b stands by")),
-    (S.FAILURE_DETECTED, E.OWNER_UNFIT, ("gw-a is silent:", "gw-b shall take over")),
+    (S.FAILURE_DETECTED, E.OWNER_UNFIT, ("gw-a is silent:", "gw-b will take over")),
     (S.WITHDRAWN, E.OLD_PATH_REMOVED, ("no packet goes", "to gw-a any more")),
     (S.PEER_UPDATED, E.NEW_PATH_INSTALLED, ("packets go to gw-b", "")),
     (S.STANDBY_ADVERTISING, E.TARGET_PREPARED, ("gw-b announces", "the pool")),
     (S.ACTIVE_HEALTHY, E.ANNOUNCED, ("gw-b serves; gw-a", "returns as standby")),
 )
-"""A failover for people: each state, the event that leads there, and what is so then."""
+"""The states of a failover, each with the event that leads to it and a caption."""
 STRIDE, SILENT_FROM, SERVED_FROM = 205, 0.72, 3
 """Pixels from box to box; where gw-a's power goes, in boxes, and the box from which on clients are answered again."""
 
@@ -269,7 +272,7 @@ def failover() -> str:
         lines += _text((x, 120), list(told), "#202124")
     bands = (
         (0.0, SILENT_FROM, "#34a853", "answered"),
-        (SILENT_FROM, SERVED_FROM, TROUBLE, "no answer: some 150 ms, nearly all of them until the silence is noticed"),
+        (SILENT_FROM, SERVED_FROM, TROUBLE, "no replies: almost all of this time is failure detection"),
         (SERVED_FROM, len(STORY), "#34a853", "answered again"),
     )
     lines.append('<text x="10" y="168" fill="#5f6368">what clients notice</text>')
@@ -280,6 +283,52 @@ def failover() -> str:
     return "\n".join([*lines, "</svg>"]) + "\n"
 
 
+POLICY_LAYOUT = Layout(
+    width=1500,
+    height=860,
+    places={
+        P.PENDING: (120, 200),
+        P.ORPHANED: (440, 50),
+        P.UNATTACHED: (440, 200),
+        P.INSTALLING: (780, 200),
+        P.ROUTE_FAILED: (1080, 200),
+        P.NODE_SILENT: (1380, 270),
+        P.TERMINATING: (120, 400),
+        P.ACTIVE_HEALTHY: (780, 430),
+        P.STRANDED: (120, 620),
+        P.DRAINING: (940, 630),
+        P.FAILURE_DETECTED: (440, 800),
+        P.WITHDRAWN: (750, 800),
+        P.PEER_UPDATED: (1070, 800),
+        P.STANDBY_ADVERTISING: (1380, 800),
+    },
+    anywhere=(0, 0),
+    bends={(P.UNATTACHED, P.ORPHANED): Bend(55), (P.ORPHANED, P.UNATTACHED): Bend(55)}
+    | {
+        pair: Bend(22, 0.35)
+        for s in (P.ROUTE_FAILED, P.NODE_SILENT, P.STRANDED)
+        for pair in permutations((s, P.ACTIVE_HEALTHY))
+    },
+    colours={**POOL_LAYOUT.colours, "RouteConfirmed": CONFIRMED, "OwnerServing": CONFIRMED}
+    | dict.fromkeys(("RouteError", "NodeLost", "NoOwner", "GatewayDeleted"), TROUBLE),
+)
+POLICY_PATHS = (
+    "Pending Unattached Installing ActiveHealthy Terminating Pending",
+    "Unattached Orphaned Unattached",
+    "ActiveHealthy RouteFailed ActiveHealthy NodeSilent ActiveHealthy Stranded ActiveHealthy Draining PeerUpdated",
+    "ActiveHealthy FailureDetected Withdrawn PeerUpdated StandbyAdvertising ActiveHealthy",
+    "Stranded FailureDetected",
+)
+
+
+def policy_overview() -> str:
+    """The policy table's main paths; all of its arrows would be unreadable. Raises KeyError if it lacks a step."""
+    events, overview = arrows(POLICY), copy(POLICY)
+    steps = (step for path in POLICY_PATHS for step in pairwise(path.split()))
+    overview.rows = tuple(Row(event, (source,), dest, "") for source, dest in steps for event in events[source, dest])
+    return svg(overview, POLICY_LAYOUT)
+
+
 def generated() -> dict[Path, str]:
     """Each generated file with the text that it must have."""
     return {
@@ -287,7 +336,11 @@ def generated() -> dict[Path, str]:
         DOCS / "diagrams" / "pool.dot": dot(POOL),
         DOCS / "diagrams" / "pool.svg": svg(POOL, POOL_LAYOUT),
         DOCS / "diagrams" / "failover.svg": failover(),
-        DOCS / "pool-table.md": markdown_table(POOL),
+        DOCS / "reference" / "pool-table.md": markdown_table(POOL),
+        DOCS / "diagrams" / "egress-policy.mmd": mermaid(POLICY),
+        DOCS / "diagrams" / "egress-policy.dot": dot(POLICY),
+        DOCS / "diagrams" / "egress-policy.svg": policy_overview(),
+        DOCS / "reference" / "egress-policy-table.md": markdown_table(POLICY),
     }
 
 

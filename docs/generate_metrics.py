@@ -1,4 +1,4 @@
-"""Write docs/metrics.md from the collectors themselves: `python docs/generate_metrics.py`."""
+"""Write docs/reference/metrics.md from the collectors themselves: `python docs/generate_metrics.py`."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,7 +14,7 @@ from orchestrator.leader.metrics import MeasuredInterpreter, ReplicaSource, repl
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
 
-FILE = Path(__file__).resolve().parent / "metrics.md"
+FILE = Path(__file__).resolve().parent / "reference" / "metrics.md"
 
 HEAD = """# Metrics
 
@@ -23,8 +23,8 @@ Generated from the collectors (`make docs`); do not edit.
 Each daemon serves `/metrics`, `/healthz` and `/readyz` at the address `http.listen` of its configuration. `/healthz`
 answers 200 while the process works; `/readyz` answers 503 while the daemon can't do its job, and names the reason.
 
-Metrics of orchestrators show what the leader decided; metrics of agents show what their machine does. Agents keep
-measuring while etcd is away.
+Metrics of orchestrators show what the leader decided; metrics of agents show the state of their host. Agents keep
+measuring while etcd is down.
 """
 
 
@@ -45,7 +45,7 @@ LABELS = {
     "bgplb_commits_failed": ("kind",),
     "bgplb_requests_answered": ("verb", "word"),
 }
-"""Of those that are kept and not made when they are asked for."""
+"""Labels of the counters, whose collected families do not list them."""
 
 
 def generated() -> dict[Path, str]:

@@ -22,7 +22,7 @@ from orchestrator.intent.pools import EIPPoolSpec
 from orchestrator.kube.crds import KINDS
 from orchestrator.site.description import Site
 
-DOCS = Path(__file__).resolve().parent
+REFERENCE = Path(__file__).resolve().parent / "reference"
 
 DAEMONS = {"orchestrator": OrchestratorConfig, "edge agent": EdgeAgentConfig, "node agent": NodeAgentConfig}
 
@@ -42,8 +42,8 @@ Generated from the models (`make docs`); do not edit.
 You describe pools and gateways in a folder of manifests. Every orchestrator needs the same folder (`manifests` in its
 configuration, or `bgplb orchestrator --manifests DIR`). The leader applies it.
 
-- Orchestrators read the `*.yaml` and `*.yml` files directly in the folder, but no dot files. A file may hold several
-  documents. The field `status` is ignored.
+- Orchestrators read the `*.yaml`, `*.yml` and `*.json` files directly in the folder. A file may hold several objects.
+  [input.md](../input.md) lists the accepted forms, the skipped files and the rules for deletion.
 - A change takes effect 200 ms after the last edit, and **as a whole or not at all**: with one error anywhere, the last
   good state stays in force, and `bgplb status` names every error. An empty folder deletes nothing.
 - If you move a prefix from a deleted pool to another one, the other pool gets it once the deletion has finished.
@@ -125,8 +125,9 @@ You write four of these kinds, and bgplb writes two; the group is `networking.ex
 NetworkEgressPolicies live in the tenants' namespaces, all others are cluster-scoped. `kubectl get bgplb` lists all
 objects; `kubectl explain eip.spec` explains each field.
 
-[The chart](kubernetes.md) installs the definitions. For a domain of your own, `make crds GROUP=net.example.com` writes
-a copy into `build/kubernetes`. **Deleting a definition (`kubectl delete crd`) deletes every object of its kind.**
+[The chart](../kubernetes.md) installs the definitions. For a domain of your own, `make crds GROUP=net.example.com`
+writes a copy into `build/kubernetes`.
+**Deleting a definition (`kubectl delete crd`) deletes every object of its kind.**
 
 The API server refuses an invalid object at once, with the same messages as `bgplb manifests check`. Admission policies
 check what concerns several objects; there is no webhook:
@@ -138,9 +139,9 @@ check what concerns several objects; there is no webhook:
   namespace or labels may not use the pool. With 1,000 pools this check takes a seventh of a second per Service; with
   more than some 300, leave it out.
 - `bgplb-reserved` refuses a Service that names MetalLB's pool of reserved addresses directly.
-- `bgplb-service-advice` refuses nothing; it warns of `externalTrafficPolicy: Local` and of a missing
-  `loadBalancerClass`.
-- `bgplb-vpc-owner` refuses a NetworkEgressPolicy for a VPC that its namespace does not own ([egress.md](egress.md)).
+- `bgplb-service-advice` refuses nothing; it warns of `externalTrafficPolicy: Local`.
+- `bgplb-vpc-owner` refuses a NetworkEgressPolicy for a VPC that its namespace does not own
+  ([egress.md](../egress.md)).
 - `bgplb-advertisements` refuses an L2Advertisement or BGPAdvertisement of MetalLB that would announce bgplb's pools.
 
 `bgplb-services` also copies a Service's annotation `networking.example.net/eip-pool` to `metallb.io/address-pool`, and
@@ -176,7 +177,7 @@ RELATIONS = """
 - `lease.renew_every_ms` must be at most a third of `lease.ttl_ms`.
 - `lease.stale_after_ms` must be less than `lease.ttl_ms`, and at least twice `lease.heartbeat_every_ms`.
 - With `onStoreLoss: withdraw`, `lease.ttl_ms` of the gateways must be at least 6000. A gateway with less is not ready
-  ([Loss of the store](architecture.md#loss-of-the-store)).
+  ([Loss of the store](../architecture.md#loss-of-the-store)).
 - `etcd.cert` needs `etcd.key`, and `etcd.username` needs `etcd.password_file`.
 - The endpoints must all be `http://` or all `https://`; with `ca` or `cert` they must be `https://`.
 - All routing tables must differ from each other and from the kernel's own. `tables.first` takes 65 numbers in a row.
@@ -228,7 +229,7 @@ def configuration() -> str:
             "`cli.yaml`. The section `etcd` is the same as above.",
             [r for r in _rows(CliConfig, "") if "." not in r[0]],
         ),
-        ("A site", "`site.yaml`, which [`bgplb site apply`](running.md) reads.", list(_rows(Site, ""))),
+        ("A site", "`site.yaml`, which [`bgplb site apply`](../install.md) reads.", list(_rows(Site, ""))),
     ):
         body = _table(rows) if rows else "It has only the settings of both agents.\n"
         parts.append(f"\n## {title}\n\n{sentence}\n\n{body}")
@@ -294,7 +295,11 @@ def _table(rows: Iterable[Row]) -> str:
 
 def generated() -> dict[Path, str]:
     """Each generated file with the text that it must have."""
-    return {DOCS / "manifests.md": manifests(), DOCS / "configuration.md": configuration(), DOCS / "api.md": api()}
+    return {
+        REFERENCE / "manifests.md": manifests(),
+        REFERENCE / "configuration.md": configuration(),
+        REFERENCE / "api.md": api(),
+    }
 
 
 def main() -> None:

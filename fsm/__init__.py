@@ -1,1 +1,1 @@
-"""The pure core: types, tables, judgements, placement, projections. No IO, no clock, no randomness."""
+"""The pure failover logic: state machines, gateway health, placement and desired state. No I/O, clock or randomness."""

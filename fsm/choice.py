@@ -1,49 +1,76 @@
-"""Choice of the gateway that takes a pool: the candidates, from the best to one that is merely better than none."""
+"""Selects the gateway that takes over a pool, preferring ready gateways to degraded ones.
+
+A failover plan authorises an edge in advance to move a pool to a given gateway without the leader.
+"""
 
 from collections.abc import Iterable
 
 from fsm.placement import rank
 from fsm.pool_view import PoolView
 from fsm.records import PoolRecord
-from fsm.types import Judgement
+from fsm.types import Judgement, Probe
 from fsm.witness import GatewayView
 
 PLANS = 2
-"""Length of a plan chain: the next gateway, and the one after it."""
+"""The length of a chain of failover plans: the first standby and the one after it."""
 
 
 def candidates(record: PoolRecord, view: PoolView, but: Iterable[str | None] = ()) -> tuple[str, ...]:
-    """Gateways that are ready to take the pool now, best first."""
-    left_out = set(but)
-    return rank(record.name, (g.name for g in view.gateways.values() if g.ready and g.name not in left_out))
+    """Return the gateways, except those in `but`, that are ready to take the pool now, best first."""
+    excluded = set(but)
+    return rank(record.name, (g.name for g in view.gateways.values() if g.ready and g.name not in excluded))
 
 
 def best(record: PoolRecord, view: PoolView, *but: str | None) -> str | None:
-    """The first of them: whom a pool may move to that is served where it is."""
+    """Return the target for a planned move of the pool: the best ready gateway not in `but`, or None."""
     return next(iter(candidates(record, view, but)), None)
 
 
 def rescuer(record: PoolRecord, view: PoolView, *but: str | None) -> str | None:
-    """The gateway that takes a pool which nobody serves: the best that answers. A lame one is better than none."""
+    """Return the pool's failover target: the best reachable gateway not in `but`, even if degraded, or None."""
     return next(iter(answering(record, view, but)), None)
 
 
+def with_passing_check(record: PoolRecord, view: PoolView) -> str | None:
+    """If the pool's health check fails on its owner, return a gateway on which it passes, even a degraded one."""
+    owner = view.gateways.get(record.owner or "")
+    if owner is None or owner.service != Probe.FAILING:
+        return None
+    others = (view.gateways[name] for name in answering(record, view, (record.owner,)))
+    return next((g.name for g in others if g.service == Probe.PASSING and not (g.drained or g.blocked)), None)
+
+
 def moves_itself(record: PoolRecord, view: PoolView) -> bool:
-    """Whether a failure alone moves the pool. With `failover: Manual` an operator does, also by draining the owner."""
+    """Whether the pool fails over automatically. With `failover: Manual` it does only once its owner is drained."""
     owner = view.gateways.get(record.owner or "")
     return view.spec is None or not view.spec.manual or owner is None or owner.drained
 
 
+def awaits_owner(record: PoolRecord, view: PoolView) -> bool:
+    """Return whether the pool's owner is in its grace period after an outage of all gateways.
+
+    The grace period keeps the pool from moving to whichever gateway happens to recover first.
+    """
+    owner = view.gateways.get(record.owner or "")
+    return owner is not None and owner.awaited
+
+
 def heir(record: PoolRecord, view: PoolView) -> str | None:
-    """The gateway that takes the pool when its owner fails; none where that is left to people."""
-    return rescuer(record, view, record.owner) if moves_itself(record, view) else None
+    """Return the gateway that takes over the pool if its owner fails.
+
+    Returns None if no other is reachable, failover is manual, or the owner may yet return from a shared outage.
+    """
+    if not moves_itself(record, view) or awaits_owner(record, view):
+        return None
+    return rescuer(record, view, record.owner)
 
 
 def successors(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
-    """Gateways that the edge's plans should name: the edge looks before it moves, and takes the best that it sees.
+    """Return the gateways to which the edge may fail the pool over without the leader, best first.
 
-    A target that is in them stays while it is usable, or can't be judged: a late heartbeat must not take the plan away
-    just when it may be needed. A pool that several edges serve has no plan: they would have to agree first.
+    The edge rechecks their health before it switches. A gateway chosen earlier is kept while it is usable or its health
+    is unknown, so that a late heartbeat does not remove it just when it is needed. The result is empty for a pool with
+    several edges, because they would have to agree.
     """
     if len(view.edges) != 1 or not moves_itself(record, view):
         return ()
@@ -56,21 +83,27 @@ def successors(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
 def answering(
     record: PoolRecord, view: PoolView, but: Iterable[str | None], known: Iterable[str] = ()
 ) -> tuple[str, ...]:
-    """Gateways through which some packets pass at least, best first; one that shuts down is none of them.
+    """Return the gateways that answer at least some probes and are not shutting down, best for the pool first.
 
-    `known` ones are among them as long as they are not down for sure.
+    Those in `but` are excluded. Those in `known` are also included while their health is unknown.
     """
-    left_out, known = set(but), set(known)
-    there = {
+    excluded, known = set(but), set(known)
+    reachable = {
         g.name: g
         for g in view.gateways.values()
         if (g.ready or g.answers or (g.name in known and g.judgement is Judgement.NONE))
         and not g.leaving
-        and g.name not in left_out
+        and g.name not in excluded
     }
-    return tuple(sorted(rank(record.name, there), key=lambda name: _lameness(there[name])))
+    return tuple(sorted(rank(record.name, reachable), key=lambda name: _degradation(reachable[name])))
 
 
-def _lameness(gateway: GatewayView) -> tuple[bool, ...]:
-    """The first in which two differ decides. One that an operator has drained is taken only if there is no other."""
-    return not gateway.ready, gateway.drained, not gateway.usable, gateway.judgement is Judgement.IMPAIRED
+def _degradation(gateway: GatewayView) -> tuple[bool, ...]:
+    """Return a sort key that puts the healthiest failover target first, and drained or blocked gateways last."""
+    return (
+        not gateway.ready,
+        gateway.blocked,
+        gateway.drained,
+        not gateway.usable,
+        gateway.judgement is Judgement.IMPAIRED,
+    )

@@ -1,13 +1,20 @@
-"""Conditions, standby and edges of a pool: all that its record says besides its state."""
+"""Derives a pool's conditions, standby and per-edge status from observations.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
+authorises an edge in advance to move a pool to a given gateway without the leader.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
 
+from fsm.availability import path_conditions
 from fsm.choice import candidates, moves_itself, rescuer
+from fsm.conntrack_sync import sync_conditions
 from fsm.edge_numbers import WITH_PAST, incarnation_of
 from fsm.evaluate import BAD, damped, wants_hold
 from fsm.pool_view import PoolView, all_edges_fresh, announced_still
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord
+from fsm.service import service_conditions
 from fsm.types import MANUAL, Heartbeat, Judgement, PoolState
 from fsm.wording import shown
 
@@ -15,36 +22,41 @@ RESTS = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE, PoolState.STRANDED)
 
 
 def observe(record: PoolRecord, view: PoolView) -> PoolRecord:
-    """The record with everything that is derived from observation brought up to date; equal when nothing changed."""
+    """Return the pool's record with its standby gateway, per-edge status and conditions updated from `view`."""
     ready = candidates(record, view, (record.owner, record.target)) if moves_itself(record, view) else ()
     standby = next(iter(ready), None)
-    if record.makeshift and _proven(record, view):
+    if record.makeshift and _last_resort_ended(record, view):
         record = replace(record, makeshift="")
     edges, found = _edges(record, view), conditions(record, view)
     addresses = record.addresses or (view.spec.addresses if view.spec else ())
     if (standby, edges, found, addresses) == (record.standby, record.edges, record.conditions, record.addresses):
-        return record  # as nearly always: a thousand pools are looked at every few seconds
+        return record  # the usual case; a thousand pools are reconciled every few seconds
     return replace(record, standby=standby, edges=edges, conditions=found, addresses=addresses)
 
 
-def _proven(record: PoolRecord, view: PoolView) -> bool:
-    """The gateway that took over without being ready is ready by now, or has the pool no more."""
+def _last_resort_ended(record: PoolRecord, view: PoolView) -> bool:
+    """Return whether the unready gateway that took the pool as a last resort is now ready or has lost the pool."""
     gateway = view.gateways.get(record.makeshift)
     return gateway is None or gateway.ready or record.makeshift not in (record.owner, record.target)
 
 
 def conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
-    """Conditions that hold, in a fixed order."""
+    """Return the status conditions that currently apply to the pool, in a fixed order."""
     found = _standbys(record, view)
     owner = view.gateways.get(record.owner or "")
-    gone = [name for name, sight in view.edges.items() if sight.heartbeat is not Heartbeat.FRESH]
-    if gone or not all_edges_fresh(view):
-        found.append(Condition("EdgeUnreachable", "HeartbeatLost", ", ".join(gone) or "no edge is known"))
-    if record.state == PoolState.ACTIVE_HEALTHY and record.announce and (deaf := _not_announced(record, view)):
-        text = f"no announcement by {record.owner} at {', '.join(deaf)}"
+    if owner is not None and view.spec is not None:
+        found += path_conditions(view.spec, owner, view.edges, view.edge_reports)
+        found += service_conditions(record.owner, view.gateways, view.node_reports)
+        found += sync_conditions(view.spec, owner, view.gateways)
+    unreachable = [name for name, liveness in view.edges.items() if liveness.heartbeat is not Heartbeat.FRESH]
+    if unreachable or not all_edges_fresh(view):
+        found.append(Condition("EdgeUnreachable", "HeartbeatLost", ", ".join(unreachable) or "no edge is known"))
+    if record.state == PoolState.ACTIVE_HEALTHY and record.announce and (unannounced := _not_announced(record, view)):
+        text = f"no announcement by {record.owner} at {', '.join(unannounced)}"
         found.append(Condition("AdvertisementPending", "NotSeenAtEdge", text))
     if owner is not None and owner.judgement is Judgement.SUSPECT:
-        found.append(Condition("Suspect", "ControlLost", f"traffic through {owner.name} is fine, its agent is silent"))
+        text = f"traffic through {owner.name} flows, but its agent sends no heartbeat"
+        found.append(Condition("Suspect", "ControlLost", text))
     if owner is not None and owner.name == record.makeshift:
         then = "the pool moves once one is" if moves_itself(record, view) else "'bgplb pool move' moves it once one is"
         text = f"{owner.name} took over although it is not ready, because no gateway is; {then}"
@@ -52,26 +64,24 @@ def conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
     if owner is not None and owner.lacking:
         found.append(Condition("Impaired", "ClientsLackSomething", f"{owner.name}: {'; '.join(owner.lacking)}"))
     if owner is not None and owner.down_at:
-        text = f"{owner.name} is down at {', '.join(owner.down_at)}, not at every edge: no move"
+        text = f"{owner.name} is down at {', '.join(owner.down_at)} but not at every edge, so the pool stays"
         found.append(Condition("PartialPath", "DownAtSomeEdges", text))
     if record.state == PoolState.HELD and owner is not None and owner.judgement in BAD:
         text = f"{owner.name} is {owner.judgement}, and no gateway takes over while the pool is held"
         found.append(Condition("OwnerUnfit", "Held", text))
-    by_order = record.state in RESTS and not moves_itself(record, view)
-    if (record.state == PoolState.HELD or by_order) and (armed := _perhaps_armed(view)):
+    manual = record.state in RESTS and not moves_itself(record, view)
+    if (record.state == PoolState.HELD or manual) and (armed := _perhaps_armed(view)):
         text = f"not acknowledged by {', '.join(armed)}, which may still fail the pool over"
-        found.append(Condition("ManualPending" if by_order else "HoldPending", "PlanNotYetRevoked", text))
+        found.append(Condition("ManualPending" if manual else "HoldPending", "PlanNotYetRevoked", text))
     if wants_hold(record, view) and record.state not in (PoolState.HELD, PoolState.TERMINATING):
         found.append(Condition("HoldPending", "MoveUnderWay", "the hold applies at the end of the move"))
     if record.state == PoolState.TERMINATING and (announcing := announced_still(record, view)):
-        text = f"still announced by {', '.join(announcing)}; the deletion goes on without them after 90 s"
+        text = f"still announced by {', '.join(announcing)}; the deletion proceeds regardless after 90 s"
         found.append(Condition("RemovalPending", "AnnouncedStill", text))
     if view.spec is not None and view.spec.manual:
-        found.append(
-            Condition(MANUAL, "ByOrderOnly", "only 'bgplb pool move', a drain and its gateway's shutdown move it")
-        )
+        found.append(Condition(MANUAL, "ByOrderOnly", "moves only on 'bgplb pool move', a drain or a gateway shutdown"))
     if view.intent_missing:
-        text = "its manifest is missing; put it back, or delete the pool with 'bgplb manifests apply DIR --prune'"
+        text = "its manifest is missing; restore it, or delete the pool with 'bgplb manifests apply DIR --prune'"
         found.append(Condition("IntentMissing", "NotInFolder", text))
     if damped(record, view.now_s):
         found.append(Condition("Damped", "TooManyMoves", f"{len(record.moves_s)} moves within a minute"))
@@ -79,63 +89,65 @@ def conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
     errors += [f"{name}: {r.error}" for name, r in view.node_reports.items() if r.error]
     if errors:
         found.append(Condition("AgentError", "Refused", "; ".join(errors)))
-    return tuple(_kept(condition) for condition in found)
+    return tuple(_sanitised(condition) for condition in found)
 
 
-def _kept(condition: Condition) -> Condition:
-    """With a message that can be kept: what many agents say of a pool at once may be too long for its record."""
+def _sanitised(condition: Condition) -> Condition:
+    """Return the condition with its message sanitised and truncated, so that it fits in the pool's etcd record."""
     message = shown(condition.message)
     return condition if message == condition.message else replace(condition, message=message)
 
 
 def _not_announced(record: PoolRecord, view: PoolView) -> list[str]:
-    """Edges that do not hear the owner announce; one that is silent itself is not known to be deaf."""
-    fresh = (name for name, sight in view.edges.items() if sight.heartbeat is Heartbeat.FRESH)
+    """Return the edges with a fresh heartbeat that do not receive the pool's BGP announcement from its owner."""
+    fresh = (name for name, liveness in view.edges.items() if liveness.heartbeat is Heartbeat.FRESH)
     reports = {name: view.edge_reports.get(name) for name in fresh}
     return [name for name, r in reports.items() if r is not None and record.owner not in r.announced_by]
 
 
 def _perhaps_armed(view: PoolView) -> list[str]:
-    """Edges that are told of a plan, or have not said yet that they obey the order which no longer has it.
+    """Return the edges that may still fail the pool over without the leader.
 
-    That nothing was armed when an edge spoke last says nothing: the order with the plan may have been on its way.
+    These edges have a failover plan in their latest routing command, or have not yet acknowledged that command. A
+    report that shows no plan is not enough: the command with the plan may still have been in flight.
     """
     return [
         name
         for name, (command, revision) in view.orders.items()
-        if command.plan or not _obeyed(view.edge_reports.get(name), command.epoch, revision)
+        if command.plan or not _acknowledged(view.edge_reports.get(name), command.epoch, revision)
     ]
 
 
-def _obeyed(report: EdgePoolReport | None, epoch: int, revision: int) -> bool:
+def _acknowledged(report: EdgePoolReport | None, epoch: int, revision: int) -> bool:
     return report is not None and report.armed_plan is None and (report.epoch, report.revision) >= (epoch, revision)
 
 
 def _standbys(record: PoolRecord, view: PoolView) -> list[Condition]:
-    """Whether there are as many ready standbys as the group wants; a gateway that the pool is on its way to is none.
+    """Return a status condition if the pool is stuck on an unfit gateway or has too few ready standby gateways.
 
-    A group that wants none, as one of a single gateway may, is told only when its owner is unfit.
+    The target of a move in progress is not a standby. A group that requires no standby, such as one with a single
+    gateway, gets a condition only if the owner is unfit.
     """
     ready = candidates(record, view, (record.owner, record.target))
     if (
         record.state == PoolState.STRANDED
         and not moves_itself(record, view)
-        and (taker := rescuer(record, view, record.owner))
+        and (target := rescuer(record, view, record.owner))
     ):
-        text = f"failover is Manual, and {record.owner} is unfit: 'bgplb pool move' gives the pool to {taker}"
+        text = f"failover is Manual, and {record.owner} is unfit: 'bgplb pool move' gives the pool to {target}"
         return [Condition("OrderAwaited", "OwnerUnfit", text)]
     if record.state == PoolState.STRANDED:
         return [Condition("NoStandby", "OwnerUnfit", "the owner is unfit and no gateway is ready")]
     wanted = view.group.standbys if view.group is not None else 1
     if not record.owner or len(ready) >= wanted:
         return []
-    why = _why_no_more(record, view, ready)
+    why = _unready_reasons(record, view, ready)
     if not ready:
         return [Condition("NoStandby", "NoneReady", why)]
     return [Condition("FewStandbys", "FewerThanWanted", f"{len(ready)} of {wanted} are ready; {why}")]
 
 
-def _why_no_more(record: PoolRecord, view: PoolView, ready: Sequence[str]) -> str:
+def _unready_reasons(record: PoolRecord, view: PoolView, ready: Sequence[str]) -> str:
     others = [g for g in view.gateways.values() if g.name not in (record.owner, *ready)]
     taking_over = {record.target: "taking over"}
     reasons = {g.name: taking_over.get(g.name) or ", ".join(g.not_ready) or str(g.judgement) for g in others}
@@ -144,9 +156,9 @@ def _why_no_more(record: PoolRecord, view: PoolView, ready: Sequence[str]) -> st
 
 def _edges(record: PoolRecord, view: PoolView) -> dict[str, EdgeView]:
     edges: dict[str, EdgeView] = {}
-    for name, sight in view.edges.items():
+    for name, liveness in view.edges.items():
         report, known = view.edge_reports.get(name), record.edges.get(name, EdgeView())
-        incarnation = _incarnation(known.incarnation, incarnation_of(sight), record.epoch)
+        incarnation = _incarnation(known.incarnation, incarnation_of(liveness), record.epoch)
         if report is None:
             edges[name] = replace(known, incarnation=incarnation)
             continue
@@ -156,7 +168,11 @@ def _edges(record: PoolRecord, view: PoolView) -> dict[str, EdgeView]:
 
 
 def _incarnation(known: str, now: str, epoch: int) -> str:
-    """The incarnation to record beside the epoch in force; `fsm.edge_numbers` says when a new epoch is due."""
+    """Return the ID of the edge's saved state to keep in the pool's record: the stored `known` or observed `now`.
+
+    This ID, the incarnation, changes when the edge loses its saved state. `now` is chosen if the pool's epoch (fencing
+    token) is valid for it; otherwise `known` is kept, and `fsm.edge_numbers` decides whether a new epoch is needed.
+    """
     if known.startswith("*"):
         return now or known.removeprefix("*")
     return now if not known and (epoch == 0 or now.endswith(WITH_PAST)) else known

@@ -1,6 +1,8 @@
-"""The core: (record, event, instant) -> (record, effects). Nothing here knows etcd, BIRD or a kernel.
+"""The state machine driver: (record, event, instant) -> (record, effects), independent of etcd, BIRD and the kernel.
 
-Read `handle` for one event, `settle` for all that follow from one look at the world.
+`handle` applies one event; `settle` applies all events that follow from one set of observations.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,17 +18,18 @@ from fsm.types import Instant, PoolState
 from fsm.wording import shown
 
 MAX_EVENTS_PER_SETTLE = 16
-"""More events than a pool has states can't follow from one look at the world: it would be a loop in the table."""
+"""More events than this from one set of observations indicate a cycle in the transition table."""
 
 MAX_DOUBLINGS = 5
-"""Deadlines grow to 32 times their length: half a minute for the first of a move."""
+"""Retries extend a deadline up to 32-fold: about half a minute for the first state of a move."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Result of one event, or of one settling.
+    """The result of applying events to a pool: its new record, the store writes and the history entries.
 
-    `epoch_counter` is the last number handed out after it; `ignored` says why an event changed nothing.
+    `epoch_counter` is the last allocated epoch. `forgotten` means that the record is deleted. `ignored` says why the
+    event had no effect.
     """
 
     record: PoolRecord
@@ -38,20 +41,23 @@ class Step:
 
 
 def new_record(machine: MachineId, instant: Instant, leader: str, term: int) -> PoolRecord:
-    """The record of something that was just accepted."""
+    """The initial record of a newly accepted pool."""
     state, since_ms = POOL.initial, instant.wall_ms
     return PoolRecord(machine.name, state, type=machine.type, since_ms=since_ms, leader=leader, term=term)
 
 
 def handle(record: PoolRecord, event: Event, instant: Instant, epoch_counter: int) -> Step:
-    """Put one event through the table. An event that the state has no use for changes nothing and says why."""
-    event = _kept(event)
+    """Apply one event to a pool's state machine, and return the new record and the etcd writes as a `Step`.
+
+    If no transition matches, nothing changes and `Step.ignored` gives the reason.
+    """
+    event = _sanitised(event)
     draft = PoolDraft(record.state, record, event, instant, epoch_counter)
     if not POOL.fire(draft, event.name):
         return Step(record, epoch_counter, ignored=POOL.reason(record.state, event.name))
     changed = _enter(draft, record)
     entry = _entry(record, changed, event, instant)
-    effects = _taken(draft.epoch_counter, epoch_counter)
+    effects = _counter_write(draft.epoch_counter, epoch_counter)
     if draft.forgotten:
         effects.append(_record(record.id, None))
     else:
@@ -59,7 +65,7 @@ def handle(record: PoolRecord, event: Event, instant: Instant, epoch_counter: in
     return Step(changed, draft.epoch_counter, tuple(effects), (entry,), draft.forgotten)
 
 
-def _taken(counter: int, before: int) -> list[Write]:
+def _counter_write(counter: int, before: int) -> list[Write]:
     return [Write(CounterPlace(), counter)] if counter > before else []
 
 
@@ -71,9 +77,9 @@ def _transition(machine: MachineId, entry: HistoryEntry) -> Write:
     return Write(HistoryPlace(*machine, entry.seq), entry)
 
 
-def _kept(event: Event) -> Event:
-    """With texts that can be kept in a record and its history, whoever they are from."""
-    cause, evidence = shown(event.cause), {what: shown(said) for what, said in event.evidence.items()}
+def _sanitised(event: Event) -> Event:
+    """Sanitise and truncate the event's cause and evidence, which may come from agents or operators, for storage."""
+    cause, evidence = shown(event.cause), {key: shown(text) for key, text in event.evidence.items()}
     if cause == event.cause and evidence == event.evidence:
         return event
     return replace(event, cause=cause, evidence=evidence)
@@ -85,11 +91,10 @@ def settle(
     instant: Instant,
     epoch_counter: int,
 ) -> Step:
-    """Put events through until the record says nothing new follows from the world.
+    """Run a pool's state machine until `next_event` returns None or an ignored event, and return the resulting `Step`.
 
-    Several transitions come out as one step: one save, one history entry each, the last epoch taken. `next_event`
-    derives the next event from a record and a world that does not change meanwhile. Raises AssertionError when the
-    events do not come to an end.
+    The transitions are merged into one step, with one record write, one counter write and a history entry each.
+    `next_event` must use the same observations on every call. Raises AssertionError if the events never end.
     """
     entries: list[HistoryEntry] = []
     counter, current = epoch_counter, record
@@ -106,7 +111,7 @@ def settle(
             return Step(current, counter, (_record(record.id, None),), tuple(entries), forgotten=True)
     else:
         raise AssertionError(f"{record.id}: events without end, last in state {current.state}")
-    effects = _taken(counter, epoch_counter)
+    effects = _counter_write(counter, epoch_counter)
     if current != record:
         effects.append(_record(record.id, current))
     effects += [_transition(record.id, entry) for entry in entries]
@@ -114,10 +119,10 @@ def settle(
 
 
 def resume(record: PoolRecord, instant: Instant, leader: str, term: int) -> PoolRecord:
-    """A new leader takes a record over: deadlines restart on its own clock, the other's stamps mean nothing to it.
+    """Return a pool record from an earlier leadership term with its state timeout restarted and flap damping reset.
 
-    A leader of the same name is another one in another term: its machine may have started anew, and with it the clock;
-    and while it did not lead nobody looked, so that time must not count.
+    Timestamps of another term are meaningless even under the same leader name. The host may have rebooted, which resets
+    its clock, and time without a leader must not count against a deadline.
     """
     if record.term == term:
         return record
@@ -126,18 +131,21 @@ def resume(record: PoolRecord, instant: Instant, leader: str, term: int) -> Pool
 
 
 def _deadline(record: PoolRecord, instant: Instant) -> float | None:
-    """Each one that passes doubles the next of the same move: what an edge always refuses is not asked for faster."""
+    """Return when the pool's current state times out, or None if it has no time limit.
+
+    The timeout doubles with each retry, to back off from an edge that keeps failing.
+    """
     limit_ms = DEADLINES_MS[PoolState(record.state)]
-    patience = 2 ** min(record.retries, MAX_DOUBLINGS)
-    return None if limit_ms is None else instant.now_s + limit_ms * patience / 1000
+    factor = 2 ** min(record.retries, MAX_DOUBLINGS)
+    return None if limit_ms is None else instant.now_s + limit_ms * factor / 1000
 
 
 def _enter(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
-    """The record after the row: state, its deadline, and what led to it."""
+    """Return the pool's record after a transition, with the new state, deadline, cause and move details filled in."""
     event = draft.event
     moved = draft.state != before.state
-    goes_on = not moved or {draft.state, before.state} <= set(MOVING)
-    record = replace(draft.record, state=draft.state, retries=draft.record.retries if goes_on else 0)
+    same_move = not moved or {draft.state, before.state} <= set(MOVING)
+    record = replace(draft.record, state=draft.state, retries=draft.record.retries if same_move else 0)
     moved_on = moved or record.epoch != before.epoch
     last_move = dict(record.last_move)
     if record.epoch != before.epoch and record.target is not None:
@@ -159,9 +167,13 @@ def _enter(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
 
 
 def _edges(record: PoolRecord, before: PoolRecord, event: Event) -> Mapping[str, EdgeView]:
-    """The edges for which an epoch is valid: a newly taken one for all, a plan's for those that hold the plan."""
-    of_a_plan = event.name == PoolEvent.PLAN_EXECUTED or record.epoch in {plan.epoch for plan in before.plan}
-    if record.epoch == before.epoch or of_a_plan:
+    """Return the pool's per-edge status after a transition, noting whether its epoch survives an edge's state loss.
+
+    A newly allocated epoch (fencing token) is marked `*`: valid even for an edge agent that has lost its saved state.
+    An epoch reserved by a failover plan is not, since it is valid only with the saved state that held the plan.
+    """
+    from_plan = event.name == PoolEvent.PLAN_EXECUTED or record.epoch in {plan.epoch for plan in before.plan}
+    if record.epoch == before.epoch or from_plan:
         return record.edges
     named = event.targets if event.name == PoolEvent.EDGE_RENEWED else ()
     views = {**{name: EdgeView() for name in named}, **record.edges}

@@ -1,10 +1,16 @@
-"""Desired state: what each agent has to make true, projected from the records. Pure; the whole level, never a step."""
+"""Computes the desired state of edge and node agents from pool records and accepted manifests.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
+authorises an edge in advance to move a pool to a given gateway without the leader. A session address is a LAN address
+that moves with a pool, and to which its clients are source-NATed.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
+from fsm.features import needs_of
 from fsm.records import (
     AgentBase,
     EdgeGatewaySpec,
@@ -14,6 +20,7 @@ from fsm.records import (
     NodePool,
     PoolRecord,
     PoolSpec,
+    SyncPeer,
     Tunnel,
 )
 from fsm.types import PROFILES, PoolState
@@ -21,7 +28,7 @@ from fsm.types import PROFILES, PoolState
 S = PoolState
 
 ARMED = (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED)
-"""States in which the edge holds the plan."""
+"""States in which the edge is given the failover plans."""
 
 EDGE, NODE = "edge", "node"
 Key = tuple[str, str]
@@ -29,7 +36,7 @@ Key = tuple[str, str]
 
 
 def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
-    """An edge's order for the pool: whom it points at, under which epoch, and what it may do by itself."""
+    """Return the pool's desired state on an edge: its gateway, epoch (fencing token) and pre-authorised failovers."""
     owner, epoch = record.owner, record.epoch
     if record.state == S.TERMINATING:
         return EdgePool(spec.addresses, None, epoch, deleted=True)
@@ -38,11 +45,19 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
     elif record.state == S.DRAINING:
         owner, epoch = (record.target, epoch) if record.switched else (owner, record.base_epoch)
     plan = record.plan if record.state in ARMED else ()
-    return EdgePool(spec.addresses, owner, epoch, planned=record.switched, plan=plan)
+    return EdgePool(
+        spec.addresses,
+        owner,
+        epoch,
+        planned=record.switched,
+        plan=plan,
+        port_mappings=spec.port_mappings,
+        proxy_neighbors=spec.proxy_neighbors,
+    )
 
 
 def announcers(record: PoolRecord) -> frozenset[str]:
-    """Gateways that shall announce the pool."""
+    """Gateways that should announce the pool over BGP."""
     if not record.announce or record.state in (S.PENDING, S.IDLE, S.TERMINATING):
         return frozenset()
     if record.state in (S.FAILURE_DETECTED, S.WITHDRAWN):
@@ -50,27 +65,33 @@ def announcers(record: PoolRecord) -> frozenset[str]:
     elif record.state == S.DRAINING:
         names = {record.owner, record.target}
     else:
-        names = {record.owner, _relieved(record)}
+        names = {record.owner, _outgoing_owner(record)}
     return frozenset(name for name in names if name)
 
 
-def _relieved(record: PoolRecord) -> str | None:
-    """The old owner of a planned move: it steps back once the new one has done all that it was told."""
+def _outgoing_owner(record: PoolRecord) -> str | None:
+    """Return the gateway that a planned move just took the pool from, or None outside that phase of the move.
+
+    That gateway keeps announcing the pool until the new owner has applied its desired state.
+    """
     return record.previous if record.state == S.PEER_UPDATED and record.switched else None
 
 
-def _holder(record: PoolRecord) -> str | None:
-    """The gateway that services answer to: in a planned move the old owner, until edges take the new one's packets."""
+def _session_address_holder(record: PoolRecord) -> str | None:
+    """Return the gateway that should hold the LAN addresses to which the pool's clients are source-NATed, or None.
+
+    In a failover this is the target. In a planned move it is the old owner until the edges have switched.
+    """
     if record.state in (S.FAILURE_DETECTED, S.WITHDRAWN):
         return record.target
     return None if record.state == S.TERMINATING else record.owner
 
 
 def served(record: PoolRecord, spec: PoolSpec, gateway: str | None) -> int:
-    """The epoch under which edges take tenants' packets from that gateway; 0 if the fabric shall not send to it.
+    """Return the pool's epoch (fencing token) on `gateway` if that gateway may carry tenant egress traffic, else 0.
 
-    In a planned move that is the old owner until the last edge has turned: edges go on taking its packets for a while,
-    but none of the target before.
+    In a planned move the old owner keeps the traffic until the last edge has switched. An edge accepts the old owner's
+    packets for a while after switching, but accepts none from the new owner before switching.
     """
     if not spec.locator or gateway not in announcers(record):
         return 0
@@ -78,47 +99,51 @@ def served(record: PoolRecord, spec: PoolSpec, gateway: str | None) -> int:
         return record.epoch if gateway == record.target else 0
     if gateway == record.owner:
         return record.base_epoch if record.state == S.DRAINING else record.epoch
-    return record.base_epoch if gateway == _relieved(record) else 0
+    return record.base_epoch if gateway == _outgoing_owner(record) else 0
 
 
 def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> dict[Key, EdgePool | NodePool]:
-    """The pool's part of every agent's desired state. Answers are prepared on every gateway, owner or not."""
-    told = announcers(record)
+    """Return the pool's desired state by (role, agent). Every gateway, owner or not, sets up the return path."""
+    announcing = announcers(record)
     wanted: dict[Key, EdgePool | NodePool] = {}
     if record.epoch:
         command = edge_pool(record, spec)
         if len(group.edges) > 1:
-            command = replace(command, plan=())  # each would act on what it sees alone
+            command = replace(command, plan=())  # edges acting on their own could disagree
+        elif spec.session_addresses:
+            command = replace(command, notify=True)
         for edge in group.edges:
             wanted[EDGE, edge.name] = command
-    holder = _holder(record)
-    heirs = [plan.target for plan in record.plan] if spec.locator else []
+    holder = _session_address_holder(record)
+    standbys = [plan.target for plan in record.plan] if spec.locator else []
     for gateway in group.gateways:
-        turn = heirs.index(gateway) + 1 if gateway in heirs else 0
+        position = standbys.index(gateway) + 1 if gateway in standbys else 0
         holds = bool(spec.session_addresses) and gateway == holder
         wanted[NODE, gateway] = NodePool(
             spec.addresses,
-            gateway in told,
+            gateway in announcing,
             record.epoch,
             spec.locator,
-            turn,
+            position,
             served(record, spec, gateway),
             spec.session_addresses,
             holds,
+            health_check=None if spec.empty else spec.health_check,
+            forwards=spec.forwards,
         )
     return wanted
 
 
 MAX_GATEWAYS = 255
-"""A gateway's number is one octet of the tunnel's address, the number plus one the last of the probe's."""
+"""A gateway's index is one octet of its tunnel address; the index plus one is the last octet of its probe address."""
 MAX_EDGES = 64
-"""An edge's number counts tables from `tables.first` on; twice the number is the last octet of the tunnel's address."""
+"""An edge's index is its routing table's offset from `tables.first`; twice the index ends its tunnel address."""
 
 
 def allocate(known: Mapping[str, int], names: Iterable[str], limit: int) -> dict[str, int]:
-    """A number below `limit` for each name: the one it has, or the smallest that is free.
+    """Assign each name an index below `limit`: its index in `known`, or else the lowest free one.
 
-    Raises ValueError when none is left.
+    Raises ValueError if none is free.
     """
     wanted = list(names)
     numbers = {name: known[name] for name in wanted if name in known}
@@ -127,20 +152,20 @@ def allocate(known: Mapping[str, int], names: Iterable[str], limit: int) -> dict
         if name not in numbers:
             number = next(free, None)
             if number is None:
-                raise ValueError(f"more than {limit} are named: no number is left for {name}")
+                raise ValueError(f"more than {limit} are listed: no index is free for {name}")
             numbers[name] = number
     return numbers
 
 
 def tunnel_addresses(group: EdgeGatewaySpec, slot: int, edge_index: int) -> tuple[str, str, str]:
-    """(edge's, gateway's, probe) IPv4 address of a tunnel: one /31 for each edge and gateway (RFC 3021)."""
+    """The (edge, gateway, probe) IPv4 addresses of a tunnel. Each tunnel is a /31 (RFC 3021)."""
     block = _first_address(group.tunnel_ipv4) + slot * 256 + edge_index * 2
     probe = _first_address(group.probe_ipv4) + slot + 1
     return str(IPv4Address(block)), str(IPv4Address(block + 1)), str(IPv4Address(probe))
 
 
 def tunnel_ipv6_addresses(group: EdgeGatewaySpec, slot: int, edge_index: int) -> tuple[str, str, str]:
-    """(edge's, gateway's, probe) IPv6 address of a tunnel: a /64 for each gateway, in it a /127 an edge (RFC 6164)."""
+    """The (edge, gateway, probe) IPv6 addresses of a tunnel. Each tunnel is a /127 (RFC 6164) in its gateway's /64."""
     block = _first_address(group.tunnel_ipv6) + (slot << 64) + edge_index * 2
     probe = _first_address(group.probe_ipv6) + slot + 1
     return str(IPv6Address(block)), str(IPv6Address(block + 1)), str(IPv6Address(probe))
@@ -148,12 +173,12 @@ def tunnel_ipv6_addresses(group: EdgeGatewaySpec, slot: int, edge_index: int) ->
 
 @lru_cache(maxsize=1024)
 def _first_address(network: str) -> int:
-    """Each tunnel of a group is counted from it, at each look of the leader."""
+    """The network address as an integer; cached because each reconcile pass needs it for every tunnel."""
     return int(ip_network(network).network_address)
 
 
 def needs_ipv6(pools: Iterable[PoolSpec]) -> bool:
-    """Whether any of these pools has an IPv6 prefix: then the tunnels of their group get, and keep, IPv6 addresses."""
+    """Whether any of these pools has an IPv6 prefix: then the tunnels of their group get IPv6 addresses."""
     return any(":" in prefix for pool in pools for prefix in pool.addresses)
 
 
@@ -162,7 +187,10 @@ def agent_bases(
     pools: Iterable[PoolSpec],
     agents: Mapping[Key, Identity],
 ) -> dict[Key, AgentBase]:
-    """The base of every edge and gateway of a group. A tunnel appears once both ends have published a public key."""
+    """Return the tunnel, BGP and BFD configuration of each edge and gateway in `group`, by (role, agent).
+
+    A tunnel is included once both ends have published their WireGuard public key.
+    """
     pools = tuple(pools)
     ipv6 = group.ipv6 or needs_ipv6(pools)
     accept = tuple(sorted({prefix for pool in pools for prefix in pool.addresses}))
@@ -179,13 +207,13 @@ def agent_bases(
     bases: dict[Key, AgentBase] = {}
     for name, tunnels in at_edge.items():
         bases[EDGE, name] = _base(group, tunnels, accept, ())
+    known = filter(None, (agents.get((NODE, name)) for name in sorted(group.gateways)))
+    on_lan = [SyncPeer(each.name, each.lan_address, each.sync_certificate) for each in known if each.lan_address]
+    synced = any(needs_of(pool).conntrack_sync for pool in pools)
     for name, tunnels in at_node.items():
-        peers = sorted(
-            record.lan_address
-            for (role, other), record in agents.items()
-            if role == NODE and other != name and other in group.gateways and record.lan_address
-        )
-        bases[NODE, name] = _base(group, tunnels, accept, tuple(peers))
+        peers = tuple(peer for peer in on_lan if peer.name != name)
+        base = _base(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))
+        bases[NODE, name] = replace(base, sync_peers=peers if synced else ())
     return bases
 
 

@@ -1,4 +1,4 @@
-"""A table as text: Mermaid, Graphviz and Markdown. Drawn from the rows that run, so that a picture cannot lie."""
+"""Renders a transition table as Mermaid, Graphviz or Markdown."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -7,7 +7,7 @@ from fsm.table import Row, Table
 
 
 def arrows(table: Table[Any]) -> dict[tuple[str, str], list[str]]:
-    """Events by (source, destination), in the table's order."""
+    """Map each (source state, destination state) pair to the events that cause that transition, in table order."""
     found: dict[tuple[str, str], list[str]] = {}
     for row in table.rows:
         for source in row.sources:
@@ -18,14 +18,14 @@ def arrows(table: Table[Any]) -> dict[tuple[str, str], list[str]]:
 
 
 def ordered_arrows(table: Table[Any]) -> Iterator[tuple[str, str, list[str]]]:
-    """Arrows of the table, sorted by the order of the states."""
+    """Yield (source state, destination state, events) for each diagram arrow, in the table's order of states."""
     order = {name: index for index, name in enumerate(table.states)}
     for (source, dest), events in sorted(arrows(table).items(), key=lambda a: (order[a[0][0]], order[a[0][1]])):
         yield source, dest, events
 
 
 def mermaid(table: Table[Any], highlight: Iterable[str] = ()) -> str:
-    """A Mermaid state diagram; states in `highlight` are filled."""
+    """Render the table as a Mermaid state diagram, colouring the states in `highlight`."""
     marked = sorted(set(highlight), key=list(table.states).index)
     lines = ["stateDiagram-v2", f"    [*] --> {table.initial}"]
     lines += [f"    {source} --> {dest}: {' / '.join(events)}" for source, dest, events in ordered_arrows(table)]
@@ -36,9 +36,12 @@ def mermaid(table: Table[Any], highlight: Iterable[str] = ()) -> str:
 
 
 def dot(table: Table[Any], highlight: Iterable[str] = ()) -> str:
-    """A Graphviz digraph; states in `highlight` are filled."""
+    """Render the table as a Graphviz digraph, colouring the states in `highlight`."""
     marked = set(highlight)
-    lines = [f"digraph {table.name} {{", '    node [shape=box, style="rounded,filled", fillcolor=white];']
+    lines = [
+        f"digraph {table.name.replace('-', '_')} {{",
+        '    node [shape=box, style="rounded,filled", fillcolor=white];',
+    ]
     for name, state in table.states.items():
         fill = ', fillcolor="#ffd54d"' if name in marked else ""
         lines.append(f'    {name} [tooltip="{_quoted(state.meaning)}"{fill}];')
@@ -53,7 +56,7 @@ def _quoted(text: str) -> str:
 
 
 def markdown_table(table: Table[Any]) -> str:
-    """States with meaning and deadline, rows in the order in which they are tried, ignores with their reasons."""
+    """Render the table as a Markdown page that lists its states, transitions (in match order) and ignored events."""
     lines = [f"# The {table.name} table", "", "Generated from the table that runs; do not edit.", ""]
     lines += ["## States", "", "| state | meaning | deadline |", "| --- | --- | --- |"]
     for state in table.states.values():

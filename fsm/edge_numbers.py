@@ -1,4 +1,8 @@
-"""Epochs that edges have accepted or used beyond the record, by their reports, and what follows from them."""
+"""Derives events from the epochs that edges report: executed failover plans, lost edge state and rejected epochs.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
+authorises an edge in advance to move a pool to a given gateway without the leader.
+"""
 
 from fsm.events import Event, PoolEvent
 from fsm.fence import REMEMBERED
@@ -9,11 +13,11 @@ from fsm.witness import Sight, evidence_of
 
 S, E = PoolState, PoolEvent
 WITH_PAST = "@0"
-"""Suffix of an edge's incarnation while its fence is on disk; any other is the store revision from which it obeys."""
+"""The incarnation suffix of an edge with its fence on disk. Other suffixes give the first store revision it accepts."""
 
 
 def told(record: PoolRecord, view: PoolView) -> Event | None:
-    """The most urgent of what follows from edges' numbers, or None."""
+    """Return the most urgent pool event that follows from the epochs reported by the edges, or None."""
     return (
         _executed_plan(record, view)
         or _superseded_plan(record, view)
@@ -23,36 +27,43 @@ def told(record: PoolRecord, view: PoolView) -> Event | None:
 
 
 def _executed_plan(record: PoolRecord, view: PoolView) -> Event | None:
-    """The edges are ahead of the record: the one that serves the pool carried out a plan, or several of a chain.
+    """Return a PlanExecuted event if the edges report a higher epoch (fencing token) than the pool's record, or None.
 
-    Every number that a record takes otherwise is above all that were reserved before. So a plan above the record's
-    epoch stands on it, whether the record still has that plan or replaced it while the edge was carrying it out; one
-    below is superseded, and the edge receives the higher command. Once a backup of the store was put back, edges may
-    be ahead without a plan: what they were told last stands, and nothing moves.
+    This normally means that an edge failed the pool over by itself, following a plan from the leader.
 
-    Several edges have no plans, so that one of them may not speak for the others: they must all say the same.
+    Each plan reserves an epoch, and every new epoch exceeds all reserved ones. A plan with a higher epoch than the
+    record therefore follows from the record's epoch, even if the leader replaced the plan while the edge was executing
+    it. A plan with a lower epoch is superseded by the current command.
+
+    After a restore of the store, edges can be ahead without a plan; their state is adopted and no traffic moves.
+    Several edges must all report the same epoch and owner.
     """
     if record.state in (S.PENDING, S.DRAINING, S.TERMINATING):
         return None
-    words = {_stands_at(report) for report in view.edge_reports.values()}
-    number, owner = next(iter(words), (0, None))
-    if len(words) != 1 or number <= record.epoch or owner not in _gateways(view):
+    states = {_epoch_and_owner(report) for report in view.edge_reports.values()}
+    epoch, owner = next(iter(states), (0, None))
+    if len(states) != 1 or epoch <= record.epoch or owner not in _gateways(view):
         return None
     reports = list(view.edge_reports.values())
-    saw = next((_why(edge, r) for edge, r in view.edge_reports.items() if r.executed_plan == number), None)
-    cause = "the edge is ahead of the store" if saw is None else "executed by the edge"
-    return Event(E.PLAN_EXECUTED, cause, owner, number, evidence=saw or {}, phases_ms=phases(reports, "detect"))
+    evidence = next(
+        (_failover_evidence(edge, r) for edge, r in view.edge_reports.items() if r.executed_plan == epoch), None
+    )
+    cause = "the edge is ahead of the store" if evidence is None else "executed by the edge"
+    return Event(E.PLAN_EXECUTED, cause, owner, epoch, evidence=evidence or {}, phases_ms=phases(reports, "detect"))
 
 
-def _why(edge: str, report: EdgePoolReport) -> dict[str, str]:
-    """Evidence on which an edge acted by itself; one that was started anew in that moment knows only that it did."""
+def _failover_evidence(edge: str, report: EdgePoolReport) -> dict[str, str]:
+    """Return the evidence fields for a failover that an edge executed: its name and the old owner's health.
+
+    The health is omitted if the edge agent lost it in a restart.
+    """
     return {"edge": edge, **(evidence_of(report.left) if report.left is not None else {})}
 
 
-def _stands_at(report: EdgePoolReport) -> tuple[int, str | None]:
-    """The number that an edge obeys, and the gateway that it sends to under it; nobody where nothing is left."""
-    number = report.epoch if report.executed_plan is None else max(report.epoch, report.executed_plan)
-    return number, None if report.removed else report.owner
+def _epoch_and_owner(report: EdgePoolReport) -> tuple[int, str | None]:
+    """The epoch and gateway in force on an edge; the gateway is None once the pool is removed."""
+    epoch = report.epoch if report.executed_plan is None else max(report.epoch, report.executed_plan)
+    return epoch, None if report.removed else report.owner
 
 
 def _gateways(view: PoolView) -> tuple[str, ...]:
@@ -60,59 +71,66 @@ def _gateways(view: PoolView) -> tuple[str, ...]:
 
 
 def _superseded_plan(record: PoolRecord, view: PoolView) -> Event | None:
-    """An edge carried out a plan while the record was already beyond it, and the history does not tell of that yet.
+    """Return a PlanSuperseded event if an edge failed the pool over by itself and a newer decision overrode that.
 
-    Only the newest few are looked at: what an edge remembers must not keep a pool busy.
+    Returns None if the pool's history already records all such failovers. Only the newest few are considered, so that
+    an edge's report cannot cause endless events.
     """
     oldest = min(record.plans_told, default=0)
     done = {
         plan.epoch: (plan, edge)
         for edge, report in view.edge_reports.items()
-        for plan in _ends(report.carried_out)
+        for plan in _chain_ends(report.carried_out)
         if oldest < plan.epoch < record.epoch
     }
-    untold = [epoch for epoch in sorted(done)[-REMEMBERED:] if epoch not in record.plans_told]
-    if not untold or record.state == S.PENDING:
+    unrecorded = [epoch for epoch in sorted(done)[-REMEMBERED:] if epoch not in record.plans_told]
+    if not unrecorded or record.state == S.PENDING:
         return None
-    plan, edge = done[untold[0]]
+    plan, edge = done[unrecorded[0]]
     evidence = {"plan": str(plan.epoch), "target": plan.target, "edge": edge}
-    cause = f"{edge} carried out plan {plan.epoch} for {plan.target}"
+    cause = f"{edge} executed plan {plan.epoch} for {plan.target}"
     return Event(E.PLAN_SUPERSEDED, cause, plan.target, plan.epoch, evidence=evidence)
 
 
-def _ends(plans: tuple[Plan, ...]) -> list[Plan]:
-    """Without those that the edge went on from to the next of their chain: plans in a row count as one."""
+def _chain_ends(plans: tuple[Plan, ...]) -> list[Plan]:
+    """Return the last failover plan of each chain in `plans`, so that a chain is counted as one failover.
+
+    Two plans are chained if the `base` of one is the `epoch` of the other.
+    """
     left = {plan.base for plan in plans}
     return [plan for plan in plans if plan.epoch not in left]
 
 
 def _number_refused(record: PoolRecord, view: PoolView) -> Event | None:
-    """An edge has accepted a higher number for one of the prefixes, under which another pool had it: it wants more."""
+    """Return a NumberRefused event if an edge rejects the pool's epoch (fencing token) as too low, otherwise None.
+
+    That happens when another pool held one of this pool's prefixes under a higher epoch.
+    """
     if not record.epoch or record.state == S.TERMINATING or view.contested:
         return None
     wanted = {report.needs_above: name for name, report in view.edge_reports.items()}
     above = max(wanted, default=0)
     if above <= record.epoch:
         return None
-    return Event(E.NUMBER_REFUSED, f"{wanted[above]} has accepted {above} for one of its prefixes", record.target)
+    return Event(E.NUMBER_REFUSED, f"{wanted[above]} has accepted epoch {above} for one of its prefixes", record.target)
 
 
 def incarnation_of(sight: Sight) -> str:
-    """Incarnation of an edge's agent; empty while it is not registered."""
+    """Return an edge agent's incarnation, an ID that changes when it loses its saved state; empty if unregistered."""
     return sight.record.incarnation if sight.record is not None else ""
 
 
 def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
-    """An edge has lost its memory, or is new, since the number in force was taken: that says nothing to it.
+    """Return an EdgeRenewed event if an edge's state requires a new epoch (fencing token) for the pool, or None.
 
-    What it did before may have been done under a plan of which nobody heard. A deletion must also outbid an edge that
-    is ahead of a store that was put back, and so must a pool whose edges say different things: else one of them obeys
-    nothing any more.
+    An edge that was added, or lost its saved state, after the epoch was allocated may have failed the pool over without
+    reporting it. A new epoch is also needed if an edge has a higher epoch than a restored etcd while the pool is being
+    deleted or the edges disagree; that edge would otherwise reject all commands.
     """
     if not record.epoch or record.state not in (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED, S.HELD, S.TERMINATING):
         return None
     if names := renewed(record, view):
-        return Event(E.EDGE_RENEWED, f"{', '.join(names)} began anew", record.owner, targets=names)
+        return Event(E.EDGE_RENEWED, f"{', '.join(names)}: new edge or state lost", record.owner, targets=names)
     ahead = tuple(name for name, report in view.edge_reports.items() if report.epoch > record.epoch)
     if ahead and (record.state == S.TERMINATING or all_edges_fresh(view)):
         return Event(E.EDGE_RENEWED, f"{', '.join(ahead)} ahead of the store", targets=ahead)
@@ -120,11 +138,13 @@ def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
 
 
 def renewed(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
-    """Edges to which the number in force says nothing: they have lost their memory since it was taken, or are new."""
-    return tuple(name for name in fresh_edges(view) if _is_another(record, name, incarnation_of(view.edges[name])))
+    """Return the live edges that were added, or lost their saved state, after the pool's epoch was allocated."""
+    return tuple(
+        name for name in fresh_edges(view) if _incarnation_changed(record, name, incarnation_of(view.edges[name]))
+    )
 
 
-def _is_another(record: PoolRecord, edge: str, now: str) -> bool:
+def _incarnation_changed(record: PoolRecord, edge: str, now: str) -> bool:
     known = record.edges.get(edge, EdgeView()).incarnation
     if not now or now == known or known.startswith("*"):
         return False
@@ -132,12 +152,12 @@ def _is_another(record: PoolRecord, edge: str, now: str) -> bool:
 
 
 def outage_measured(record: PoolRecord, view: PoolView) -> Event | None:
-    """An edge has told how long nothing answered at the last move: known only once something does, after the move."""
+    """Return OutageMeasured if an edge reports the last move's outage, which is known only once traffic resumes."""
     if record.owner is None or record.owner != record.last_move.get("to"):
-        return None  # it never moved, or the move was given up
-    there = (r for r in view.edge_reports.values() if (r.epoch, r.owner) == (record.epoch, record.owner))
-    longest_ms = max((report.outage_estimate_ms or 0.0 for report in there), default=0.0)
+        return None  # the pool never moved, or the move was aborted
+    current = (r for r in view.edge_reports.values() if (r.epoch, r.owner) == (record.epoch, record.owner))
+    longest_ms = max((report.outage_estimate_ms or 0.0 for report in current), default=0.0)
     known_ms = record.last_move.get("outage_estimate_ms", 0.0)
     if isinstance(known_ms, float | int) and longest_ms <= known_ms:
         return None
-    return Event(E.OUTAGE_MEASURED, "answers again", record.owner, phases_ms={"outage_estimate": longest_ms})
+    return Event(E.OUTAGE_MEASURED, "traffic resumed", record.owner, phases_ms={"outage_estimate": longest_ms})

@@ -1,4 +1,4 @@
-"""Effects of a step, as values. The interpreter performs them and answers with an outcome."""
+"""The store writes that a state machine step requests, and the outcomes of committing them."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -8,14 +8,14 @@ from fsm.places import Place
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """The record at a place becomes `value`; None removes it, and with a machine's record its history."""
+    """Set the key at `place` to `value`. None deletes the key."""
 
     place: Place
     value: object | None
 
 
 class FailureKind(StrEnum):
-    """Whether doing it again can help."""
+    """Whether a failed write is worth retrying."""
 
     RETRYABLE = "retryable"
     PERMANENT = "permanent"
@@ -23,7 +23,7 @@ class FailureKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """All writes of a step of that machine are in etcd, at this revision."""
+    """All writes of a step were committed to etcd at `revision`."""
 
     machine: str
     epoch: int
@@ -33,7 +33,7 @@ class Done:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The step of that machine is not in etcd; nothing of it is."""
+    """None of a step's writes were committed to etcd."""
 
     machine: str
     epoch: int

@@ -1,8 +1,12 @@
-"""The edge's fence: which command may still be obeyed. Pure; the edge agent makes its state durable before it acts.
+"""Epoch fencing on the edge: decides which commands to accept. The edge agent persists this state before acting.
 
-A command for a prefix is refused when its epoch is below the highest one accepted for any overlapping prefix; commands
-of one pool order by (epoch, mod_revision). One with a higher epoch takes its prefixes from whoever has them: no prefix
-is in force in two commands. A deletion claims nothing, so that no number refuses it and nobody loses a prefix to it.
+A command is rejected if its epoch is below the highest one accepted for any overlapping prefix. Commands of one pool
+are ordered by (epoch, mod_revision). A command with a higher epoch takes its prefixes from any other pool, so no prefix
+is ever in two commands. A deletion claims no prefix: it is neither blocked by other pools nor affects them.
+
+A command is the leader's instruction to route a pool's prefixes to one gateway. An epoch is a fencing token: a number
+that rises with every change of a pool's owning gateway. A failover plan authorises an edge in advance to move a pool to
+a given gateway without the leader.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,28 +17,31 @@ from ipaddress import ip_network
 from fsm.records import EdgePool, GatewayWitness, Plan
 
 REMEMBERED = 4
-"""Plans that were carried out last, kept of each pool: two chains of two."""
+"""How many executed failover plans are kept per pool: two chains of two."""
 
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """The newest command accepted for one pool, with the etcd revision it came from."""
+    """The latest routing command that the edge accepted from the leader for one pool, with its etcd revision."""
 
     command: EdgePool
     mod_revision: int
     executed: bool = False
-    """The edge came here by itself, by a plan; nobody has commanded since."""
+    """The command results from a failover plan that the edge executed, and the leader has sent no newer one."""
     carried_out: tuple[Plan, ...] = ()
-    """The last plans that the edge carried out by itself, newest last; a command does not take them away."""
+    """The latest plans that the edge executed on its own, newest last. New commands do not clear them."""
     left: GatewayWitness | None = None
-    """What the edge saw of the owner when it carried out the last of them."""
+    """The old owner's health when the edge last executed a plan."""
     outbid: int = 0
     """The highest epoch under which another pool took a prefix of this command; 0 while it has all of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class FenceState:
-    """Memory of the fence. `floor`: the highest epoch accepted per prefix, kept after the pool is gone."""
+    """An edge's saved record of accepted routing commands, which it uses to reject outdated ones.
+
+    `floor` is the highest epoch (fencing token) accepted per prefix, and outlives deleted pools.
+    """
 
     pools: Mapping[str, Accepted] = field(default_factory=dict)
     floor: Mapping[str, int] = field(default_factory=dict)
@@ -42,31 +49,40 @@ class FenceState:
 
     @property
     def highest_epoch(self) -> int:
-        """The highest epoch ever accepted."""
+        """The highest epoch (fencing token) that this edge has ever accepted for any prefix."""
         return max(self.floor.values(), default=0)
 
     @property
     def reserved_epoch(self) -> int:
-        """The highest epoch that was accepted, or that a plan in force may take without asking anybody."""
+        """The highest epoch (fencing token) that this edge has accepted or holds for a pre-authorised failover."""
         plans = (plan.epoch for accepted in self.pools.values() for plan in accepted.command.plan)
         return max(self.highest_epoch, max(plans, default=0))
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why a command is not obeyed. `above`: the number that it has to be above; 0 for one that is merely old."""
+    """The reason why an edge rejected a pool's routing command.
+
+    `above` is the epoch that the command must exceed, or 0 if the same pool's accepted command supersedes it.
+    """
 
     reason: str
     above: int = 0
 
     @property
     def stale(self) -> bool:
-        """Whether the command is merely old, as after a reconnect; then nothing is wrong."""
+        """Whether the rejected routing command is older than the one that the edge already accepted for the same pool.
+
+        This is normal after a reconnect to etcd.
+        """
         return not self.above
 
 
 def accept(state: FenceState, pool: str, command: EdgePool, mod_revision: int) -> FenceState | Refusal:
-    """The fence after that command, or why it is refused. The same command again changes nothing and is accepted."""
+    """Check a pool's routing command against the accepted epochs; return the new fencing state or a Refusal.
+
+    A repeated command is accepted and changes nothing.
+    """
     after, refused = accept_all(state, [(pool, command, mod_revision)])
     return refused.get(pool, after)
 
@@ -74,38 +90,40 @@ def accept(state: FenceState, pool: str, command: EdgePool, mod_revision: int) -
 def accept_all(
     state: FenceState, commands: Sequence[tuple[str, EdgePool, int]]
 ) -> tuple[FenceState, Mapping[str, Refusal]]:
-    """The fence after these commands, taken one after the other, and why some are refused.
+    """Check routing commands against the accepted epochs, in order; return the new state and the refusals by pool.
 
-    Each is (pool, command, mod_revision), one a pool. What one is refused for does not touch the others.
+    Each command is (pool, command, mod_revision), at most one per pool. A refusal does not affect the other commands.
     """
     pools, floor = dict(state.pools), dict(state.floor)
-    rivals = overlapping((prefix for _, command, _ in commands for prefix in command.prefixes), floor)
+    overlaps = overlapping((prefix for _, command, _ in commands for prefix in command.prefixes), floor)
     holders = {prefix: pool for pool, known in pools.items() for prefix in known.command.prefixes}
     refused: dict[str, Refusal] = {}
     for pool, sent, mod_revision in commands:
         known = pools.get(pool)
-        refusal = _refusal(known, floor, rivals, pool, sent, mod_revision)
+        refusal = _refusal(known, floor, overlaps, pool, sent, mod_revision)
         if refusal is not None:
             refused[pool] = refusal
             continue
         command = sent
         if sent.deleted:
-            free = (p for p in sent.prefixes if all(holders.get(other, pool) == pool for other in rivals[p]))
+            free = (p for p in sent.prefixes if all(holders.get(other, pool) == pool for other in overlaps[p]))
             command = replace(sent, prefixes=tuple(free))
         for prefix in known.command.prefixes if known else ():
             holders.pop(prefix, None)
-        told = Accepted(command, mod_revision)
-        pools[pool] = replace(told, carried_out=known.carried_out, left=known.left) if known else told
-        _take(pools, holders, rivals, pool)
+        accepted = Accepted(command, mod_revision)
+        pools[pool] = replace(accepted, carried_out=known.carried_out, left=known.left) if known else accepted
+        _claim_prefixes(pools, holders, overlaps, pool)
         for prefix in command.prefixes:
             floor[prefix] = max(command.epoch, floor.get(prefix, 0))
     return replace(state, pools=pools, floor=floor), refused
 
 
-def _take(pools: dict[str, Accepted], holders: dict[str, str], rivals: Mapping[str, Sequence[str]], pool: str) -> None:
-    """Give that pool the prefixes of its command; whoever has one that overlaps them has it no more."""
+def _claim_prefixes(
+    pools: dict[str, Accepted], holders: dict[str, str], overlaps: Mapping[str, Sequence[str]], pool: str
+) -> None:
+    """Record `pool` in `holders` as the holder of its prefixes, and remove overlapping ones from the other `pools`."""
     command = pools[pool].command
-    for other in [other for prefix in command.prefixes for other in rivals[prefix]]:
+    for other in [other for prefix in command.prefixes for other in overlaps[prefix]]:
         loser = holders.pop(other, pool)
         if loser != pool:
             lost = pools[loser]
@@ -116,18 +134,21 @@ def _take(pools: dict[str, Accepted], holders: dict[str, str], rivals: Mapping[s
 
 
 def apart(state: FenceState) -> FenceState:
-    """The fence with each prefix in one command only: the states of older versions may have it in several."""
+    """Return the fencing state with overlapping prefixes kept only by the pool that has the highest epoch.
+
+    State saved by older versions may have such overlaps.
+    """
     pools, holders = dict(state.pools), dict[str, str]()
-    rivals = overlapping((prefix for known in pools.values() for prefix in known.command.prefixes), ())
+    overlaps = overlapping((prefix for known in pools.values() for prefix in known.command.prefixes), ())
     for pool in sorted(pools, key=lambda name: pools[name].command.epoch):
-        _take(pools, holders, rivals, pool)
+        _claim_prefixes(pools, holders, overlaps, pool)
     return replace(state, pools=pools)
 
 
 def _refusal(
     before: Accepted | None,
     floor: Mapping[str, int],
-    rivals: Mapping[str, Sequence[str]],
+    overlaps: Mapping[str, Sequence[str]],
     pool: str,
     command: EdgePool,
     mod_revision: int,
@@ -138,7 +159,7 @@ def _refusal(
     if command.deleted:
         return None
     above, other, prefix = max(
-        ((floor.get(other, 0), other, prefix) for prefix in command.prefixes for other in rivals[prefix]),
+        ((floor.get(other, 0), other, prefix) for prefix in command.prefixes for other in overlaps[prefix]),
         default=(0, "", ""),
     )
     if command.epoch >= above:
@@ -147,12 +168,15 @@ def _refusal(
 
 
 def forget(state: FenceState, *pools: str) -> FenceState:
-    """Without these pools, whose deletion is confirmed; their prefixes' highest epochs stay."""
+    """Return the fencing state without these deleted pools, keeping the highest epoch accepted for their prefixes."""
     return replace(state, pools={name: a for name, a in state.pools.items() if name not in pools})
 
 
 def standing(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:
-    """The plans that may be carried out from that epoch on, each standing on the one before."""
+    """Return the pre-authorised failovers in `plans` that an edge can execute one after another, in order.
+
+    The first must start from `epoch` (a fencing token), and each later one from the epoch that the previous one sets.
+    """
     chain: list[Plan] = []
     for plan in plans:
         if plan.base == epoch:
@@ -164,22 +188,23 @@ def standing(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:
 def execute_all(
     state: FenceState, plans: Mapping[str, int], seen: Mapping[str, GatewayWitness] | None = None
 ) -> tuple[FenceState, Mapping[str, str]]:
-    """The fence after the plans of these pools up to the one with that number, and why some could not be carried out.
+    """Record in the fencing state that the edge fails pools over by itself; return (new state, errors by pool).
 
-    A plan that is passed over counts as carried out: the next one stands on its number. `seen` is what the edge sees of
-    its gateways, and with that why it acts; None if nobody knows any more.
+    `plans` maps each pool to the epoch of the pre-authorised failover plan to execute. Earlier plans in its chain count
+    as executed too, because each builds on the one before. `seen` is the gateways' health, recorded as evidence; None
+    if it is no longer known.
     """
     reasons: dict[str, str] = {}
     steps: list[tuple[str, EdgePool, int]] = []
     done: dict[str, tuple[tuple[Plan, ...], GatewayWitness | None]] = {}
-    for pool, number in plans.items():
+    for pool, epoch in plans.items():
         before = state.pools[pool]
         if not before.command.prefixes:
-            reasons[pool] = f"pool {pool}: another one has its prefixes under epoch {before.outbid}"
+            reasons[pool] = f"pool {pool}: another pool took its prefixes under epoch {before.outbid}"
             continue
-        chain = tuple(p for p in standing(before.command.plan, before.command.epoch) if p.epoch <= number)
+        chain = tuple(p for p in standing(before.command.plan, before.command.epoch) if p.epoch <= epoch)
         if not chain:
-            reasons[pool] = f"pool {pool}: no plan stands on epoch {before.command.epoch}"
+            reasons[pool] = f"pool {pool}: no failover plan is based on epoch {before.command.epoch}"
             continue
         last = chain[-1]
         rest = tuple(p for p in before.command.plan if p.epoch > last.epoch)
@@ -197,10 +222,10 @@ def execute_all(
 
 
 def overlapping(prefixes: Iterable[str], others: Iterable[str]) -> dict[str, list[str]]:
-    """For each of these prefixes those of `others`, and of `prefixes` themselves, that overlap it, itself included.
+    """Map each of `prefixes` to the entries of `prefixes` and `others` that overlap it, including itself.
 
-    Two prefixes are either apart or one is inside the other: so one pass over all of them in order of address is
-    enough, with those that are still open on a stack. A thousand against a thousand is some milliseconds of work.
+    Prefixes are either disjoint or nested, so one sweep in address order with a stack of enclosing prefixes suffices.
+    Comparing a thousand with a thousand takes a few milliseconds.
     """
     wanted = dict.fromkeys(prefixes)
     found: dict[str, list[str]] = {prefix: [] for prefix in wanted}
@@ -221,6 +246,6 @@ def overlapping(prefixes: Iterable[str], others: Iterable[str]) -> dict[str, lis
 
 @lru_cache(maxsize=65536)
 def _span(prefix: str) -> tuple[int, int, int, str]:
-    """(version, first address, minus last address, text): in this order a prefix comes before what is inside it."""
+    """Sort key (version, first address, negated last address, text) that puts a prefix before its subnets."""
     network = ip_network(prefix)
     return network.version, int(network.network_address), -int(network.broadcast_address), prefix

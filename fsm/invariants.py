@@ -1,6 +1,10 @@
-"""Invariants, as predicates over plain snapshots: they hold whatever happens. Each returns its violations as text.
+"""The safety invariants, as predicates over plain snapshots. Each returns its violations as text.
 
-They know nothing of how a snapshot was taken: tests of the core and of the leader feed the same ones.
+Unit tests, the simulation and `bgplb history check` share them.
+
+S1 to S6 label the invariants. An epoch is a fencing token: a number that rises with every change of a pool's owning
+gateway. A failover plan authorises an edge in advance to move a pool to a given gateway without the leader. The fence
+is the edge's check that rejects routing commands with outdated epochs.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -32,10 +36,10 @@ Step = tuple[str, str, str]
 
 @dataclass(frozen=True, slots=True)
 class PrefixSnapshot:
-    """One prefix on one edge, as read from its kernel, beside what its fence accepted last.
+    """One prefix's routing in an edge's kernel, with the owner and epoch (fencing token) that the edge last accepted.
 
-    `sends_to`: gateways that a route for the prefix points at; `accepts_from`: gateways whose AllowedIPs contain it;
-    `predecessor`: who had it before a planned move; `linger_left_ms`: how long that one may still send, 0 when over.
+    `sends_to` are the gateways that its routes point at, and `accepts_from` those whose AllowedIPs contain it. After a
+    planned move, the previous owner `predecessor` may still send for `linger_left_ms`.
     """
 
     sends_to: tuple[str, ...]
@@ -48,14 +52,17 @@ class PrefixSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class EdgeSnapshot:
-    """All prefixes of one edge at one instant."""
+    """The routing and fencing state of every pool prefix on one edge at one instant."""
 
     name: str
     prefixes: Mapping[str, PrefixSnapshot] = field(default_factory=dict)
 
 
 def one_path(edge: EdgeSnapshot) -> list[str]:
-    """S1. An edge that sends a prefix to nobody is no violation: it is an outage, which L1 speaks of."""
+    """Return violations of S1: an edge routes each prefix to, and accepts it from, its owning gateway only.
+
+    The previous owner is still accepted briefly after a planned move. A missing route is an outage, not a violation.
+    """
     found: list[str] = []
     for prefix, at in edge.prefixes.items():
         where = f"S1: {edge.name}: {prefix} (epoch {at.epoch}, owner {at.owner})"
@@ -69,7 +76,7 @@ def one_path(edge: EdgeSnapshot) -> list[str]:
 
 
 def one_command(commands: Mapping[str, EdgePool]) -> list[str]:
-    """S1 for a projection: what the edges (by name) of one pool are told names one owner for each epoch."""
+    """Return violations of S1: one pool's routing commands, keyed by edge, name only one owner per epoch."""
     owners: dict[int, dict[str, str]] = {}
     for edge, command in commands.items():
         if command.owner is not None:
@@ -84,11 +91,11 @@ def one_command(commands: Mapping[str, EdgePool]) -> list[str]:
 # ---- S2: epochs --------------------------------------------------------------------------------------------------
 
 TARGET_STATES = (PoolState.FAILURE_DETECTED, PoolState.WITHDRAWN, PoolState.DRAINING)
-"""States in which the newest epoch stands for the target."""
+"""States in which the newest epoch belongs to the target, not the owner."""
 
 
 def epochs_have_one_owner(histories: Mapping[str, Sequence[HistoryEntry]]) -> list[str]:
-    """S2, first half, over the histories of all machines: an epoch is one machine's, and stands for one gateway."""
+    """Return violations of S2: across all pools' histories, each epoch belongs to one pool and one gateway."""
     holders: dict[int, dict[tuple[str, str], None]] = {}
     for machine, entries in histories.items():
         for entry in entries:
@@ -103,7 +110,10 @@ def epochs_have_one_owner(histories: Mapping[str, Sequence[HistoryEntry]]) -> li
 
 
 def epochs_rise(machine: str, entries: Sequence[HistoryEntry]) -> list[str]:
-    """S2: along one machine's history neither sequence nor epoch ever falls, and each owner change raises the epoch."""
+    """Return violations of S2 in one pool's history.
+
+    Sequence numbers must rise, the epoch must never fall, and each change of owner must raise the epoch.
+    """
     found: list[str] = []
     for before, after in pairwise(entries):
         where = f"S2: {machine}: transition {after.seq}"
@@ -117,7 +127,7 @@ def epochs_rise(machine: str, entries: Sequence[HistoryEntry]) -> list[str]:
 
 
 def follows_the_table(machine: str, entries: Sequence[HistoryEntry], steps: Collection[Step]) -> list[str]:
-    """Each transition of a history is a row of the machine's table, and begins where the one before it ended."""
+    """Return a violation for each history entry that is not in `steps` or does not start where the previous ended."""
     found: list[str] = []
     for entry in entries:
         if (entry.event, entry.from_state, entry.to_state) not in steps:
@@ -131,14 +141,21 @@ def follows_the_table(machine: str, entries: Sequence[HistoryEntry], steps: Coll
 
 
 def _holder(entry: HistoryEntry) -> str | None:
-    """Gateway that the entry's epoch stands for: none once the pool is being deleted."""
+    """Return the gateway to which a pool history entry assigns the pool: the target during a move, else the owner.
+
+    Returns None for a pool that is being deleted.
+    """
     if entry.to_state == PoolState.TERMINATING:
         return None
     return entry.target if entry.to_state in TARGET_STATES else entry.owner
 
 
 def plan_faults(command: EdgePool) -> list[str]:
-    """S2 for a command that carries plans: each stands on the number before it, is above it, and names another."""
+    """Check the pre-authorised failovers in an edge's routing command, and return the violations of invariant S2.
+
+    Each must start from the preceding epoch (fencing token), set a higher one, and target a gateway that is neither the
+    owner nor an earlier target.
+    """
     found: list[str] = []
     base, named = command.epoch, {command.owner}
     for plan in command.plan:
@@ -154,7 +171,7 @@ def plan_faults(command: EdgePool) -> list[str]:
 
 
 def plans_keep_their_numbers(plans: Iterable[Plan], entries: Sequence[HistoryEntry]) -> list[str]:
-    """S2 for numbers that were reserved: wherever a machine's history has one, it stands for the plan's target."""
+    """Return violations of S2: an epoch reserved for a failover plan is only used for that plan's target gateway."""
     targets: dict[int, set[str]] = {}
     for plan in plans:
         targets.setdefault(plan.epoch, set()).add(plan.target)
@@ -168,7 +185,7 @@ def plans_keep_their_numbers(plans: Iterable[Plan], entries: Sequence[HistoryEnt
 
 @dataclass(frozen=True, slots=True)
 class Obeyed:
-    """One agent applied one command for one prefix; a list of them is in the order in which it happened."""
+    """A log entry: `agent` applied the desired state of `prefix` that carried the fencing token `epoch`."""
 
     agent: str
     prefix: str
@@ -176,7 +193,7 @@ class Obeyed:
 
 
 def never_backwards(log: Iterable[Obeyed]) -> list[str]:
-    """S2, second half: each agent's applied epochs never fall for a prefix."""
+    """Return violations of S2: no agent applies a lower epoch to a prefix than it has applied before."""
     highest: dict[tuple[str, str], int] = {}
     found: list[str] = []
     for applied in log:
@@ -191,7 +208,10 @@ def never_backwards(log: Iterable[Obeyed]) -> list[str]:
 
 
 def foreign_untouched(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
-    """S3. Both map a foreign thing (rule, route, table, protocol) to its full text."""
+    """Return violations of S3: no object that bgplb does not own is changed or deleted.
+
+    Both arguments map the name of such an object to its full text.
+    """
     found = [f"S3: {name} is gone" for name in before if name not in after]
     return found + [
         f"S3: {name} was {before[name]!r}, is {after[name]!r}"
@@ -201,7 +221,7 @@ def foreign_untouched(before: Mapping[str, str], after: Mapping[str, str]) -> li
 
 
 def converged(desired: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:
-    """S4. `actual` holds all that is ours, read back; to be asked only after quiescence."""
+    """Return violations of S4: the actual state equals the desired state. Valid only once the system is quiescent."""
     found = [f"S4: {name} is missing" for name in desired if name not in actual]
     found += [f"S4: {name} is left over" for name in actual if name not in desired]
     return found + [
@@ -216,8 +236,11 @@ def converged(desired: Mapping[str, object], actual: Mapping[str, object]) -> li
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """A write that reached etcd. `term`: the create revision of the leader key that its writer held;
-    `leader_term`: that of the leader key in force when the write committed, None when there was none."""
+    """A log entry for a committed etcd write, used to check that only the leader writes.
+
+    A leadership term is identified by the create revision of the election key. `term` is the writer's term.
+    `leader_term` is the term in force when the write committed, or None if there was no leader.
+    """
 
     revision: int
     key: str
@@ -228,8 +251,11 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Projection:
-    """A write to Kubernetes. `shows_revision`: the etcd revision that it tells of; `committed_revision`: etcd's own at
-    that moment; `resource_version`: the precondition sent with it, empty for none."""
+    """A write to Kubernetes.
+
+    `shows_revision` is the etcd revision that it reflects, `committed_revision` etcd's revision at that time, and
+    `resource_version` its precondition, if any.
+    """
 
     object: str
     writer: str
@@ -239,7 +265,11 @@ class Projection:
 
 
 def only_the_leader_writes(log: Iterable[Written], projections: Iterable[Projection] = ()) -> list[str]:
-    """S5. Agents' and requests' own keys don't belong into the log."""
+    """Return violations of S5: every etcd write was made in the current leader's term.
+
+    `log` must hold leader-owned keys only. Each Kubernetes write in `projections` must have a precondition and reflect
+    a committed etcd revision.
+    """
     found = [
         f"S5: {w.writer} (term {w.term}) wrote {w.key} at revision {w.revision} while the term was {w.leader_term}"
         for w in log
@@ -258,14 +288,17 @@ def only_the_leader_writes(log: Iterable[Written], projections: Iterable[Project
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """Carrier of a subject (an egress policy, or a gateway's address pair) from one observation on."""
+    """An observed assignment of an egress policy to a NetworkGateway, or of an egress address and SID to a node."""
 
     subject: str
     holder: str
 
 
 def changes_are_recorded(observed: Sequence[Assignment], recorded: Iterable[tuple[str, str, str]]) -> list[str]:
-    """S6. `observed` in order of time; `recorded`: (subject, from, to) of each recorded transition, each used once."""
+    """Return violations of S6: each change of an egress assignment has its own recorded transition.
+
+    `observed` is ordered oldest first; `recorded` holds (subject, old holder, new holder).
+    """
     left = list(recorded)
     holders: dict[str, str] = {}
     found: list[str] = []
@@ -282,7 +315,7 @@ def changes_are_recorded(observed: Sequence[Assignment], recorded: Iterable[tupl
 
 
 def one_translator(translators: Mapping[str, Iterable[str]]) -> list[str]:
-    """S6. Maps each address pair to the nodes that translate new flows for it at one instant."""
+    """Return violations of S6: at most one node source-NATs new flows. `translators` lists nodes by egress address."""
     return [
         f"S6: {pair} is translated on {', '.join(sorted(set(nodes)))}"
         for pair, nodes in ((p, tuple(n)) for p, n in translators.items())

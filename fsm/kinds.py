@@ -1,6 +1,6 @@
-"""Kinds of things that one gateway of a group holds at a time. They share one table, `fsm.pool`; here is what differs.
+"""Maps an EIPPool spec to its state machine.
 
-A new kind is one more entry. Leader, store and `fsm dump` know all kinds from here, and none by its name.
+`Kind` and `KINDS` are kept for compatibility with earlier releases. bgplb itself does not read them.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,11 +14,7 @@ from fsm.records import EdgeGatewaySpec, EdgePool, NodePool, PoolRecord, PoolSpe
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One kind of thing.
-
-    `spec_kind` is the KIND of its specs' keys. `view` answers the table's questions on how packets reach an owner, from
-    what the agents report. `desired` gives the orders that follow from a record, for each agent.
-    """
+    """A type of state machine: its manifest kind, its input class, and how agents' desired state is derived."""
 
     spec_kind: str
     view: type[PoolView]
@@ -26,9 +22,9 @@ class Kind:
 
 
 KINDS = {"pool": Kind("EIPPool", PoolView, pool_desired)}
-"""By type: the word that stands for a kind in the keys of its records, orders and reports."""
+"""By the type name used in etcd keys."""
 
 
 def machine_of(spec_kind: str, name: str) -> MachineId | None:
-    """The machine that a spec is for; None where it is for none, as that of an EdgeGateway."""
-    return next((MachineId(type_, name) for type_, kind in KINDS.items() if kind.spec_kind == spec_kind), None)
+    """Return the ID of the state machine for the EIPPool `name`; None for any other manifest kind."""
+    return MachineId("pool", name) if spec_kind == "EIPPool" else None

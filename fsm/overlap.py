@@ -1,4 +1,4 @@
-"""An index of prefixes: finds the holders of those that overlap a given one, among thousands. Pure."""
+"""Fast overlap lookups among thousands of IP prefixes."""
 
 from bisect import bisect_left
 from collections.abc import Mapping, Set
@@ -13,15 +13,17 @@ Span = tuple[int, int, int]
 
 
 class PrefixIndex(Generic[T]):
-    """Prefixes with those who have them. Two prefixes are either apart or one is inside the other."""
+    """An index from IP prefixes to their holders, such as pools, that answers overlap queries.
+
+    It relies on the fact that two prefixes are either disjoint or nested.
+    """
 
     def __init__(self, holders: Mapping[str, Set[T]]) -> None:
-        """`holders`: by prefix."""
         self._holders: dict[Span, Set[T]] = {span(prefix): found for prefix, found in holders.items()}
         self._order = sorted(self._holders)
 
     def holders(self, prefix: str) -> set[T]:
-        """Holders of this prefix, of one around it or of one inside it."""
+        """Return all values that are indexed under `prefix`, its supernets or its subnets."""
         version, first, last = span(prefix)
         found: set[T] = set()
         at = bisect_left(self._order, (version, first, first))
@@ -37,13 +39,13 @@ class PrefixIndex(Generic[T]):
 
 
 def meet(one: Span, other: Span) -> bool:
-    """Whether two ranges have an address in common."""
+    """Return whether two IP address ranges, as produced by `span`, overlap."""
     return one[0] == other[0] and one[1] <= other[2] and other[1] <= one[2]
 
 
 @lru_cache(maxsize=65536)
 def span(prefix: str) -> Span:
-    """A prefix, or an address, as a range: each is asked for again and again."""
+    """Convert a prefix or a single address to an integer range."""
     if "/" not in prefix:
         address = ip_address(prefix)
         return address.version, int(address), int(address)

@@ -1,4 +1,4 @@
-"""Which gateway takes a pool: the same answer for the same set, whoever computes it."""
+"""Deterministic placement of pools on gateways."""
 
 from collections.abc import Iterable
 from functools import lru_cache
@@ -6,9 +6,9 @@ from hashlib import blake2b
 
 
 def rank(subject: str, gateways: Iterable[str]) -> tuple[str, ...]:
-    """Gateways from first to last choice, by rendezvous hashing.
+    """Return the gateways in order of preference for the pool or policy named `subject`, by rendezvous hashing.
 
-    A gateway that joins takes only what it now ranks first for, one that leaves gives away only what it had
+    Adding or removing a gateway changes the first choice only for subjects that rank that gateway first
     (Thaler and Ravishankar, "Using name-based mappings to increase hit rates", 1998).
     """
     return tuple(sorted(gateways, key=lambda gateway: (_weight(subject, gateway), gateway), reverse=True))

@@ -1,11 +1,11 @@
-"""Places in the store, as values: whose record of which type is there. `orchestrator.store.keys` gives each its key."""
+"""Typed store keys, called places. `orchestrator.store.keys` converts them to and from etcd keys."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
 
 class MachineId(NamedTuple):
-    """Which machine: its type, a word of `fsm.kinds.KINDS`, and its name, which is its own only within the type."""
+    """Identifies a state machine by its type, such as `pool`, and a name that is unique within the type."""
 
     type: str
     name: str
@@ -16,22 +16,22 @@ class MachineId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MetaPlace:
-    """Store generation and schema."""
+    """The etcd key that holds the store's identifying UUID and its schema version."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderPlace:
-    """Name of the leader."""
+    """The election key, which holds the leader's name."""
 
 
 @dataclass(frozen=True, slots=True)
 class CounterPlace:
-    """The last epoch handed out."""
+    """The etcd key of the counter from which epochs, the fencing tokens of pool ownership, are allocated."""
 
 
 @dataclass(frozen=True, slots=True)
 class AgentPlace:
-    """Registration of an agent (role edge or node) or orchestrator."""
+    """The key of an agent's or orchestrator's registration."""
 
     role: str
     name: str
@@ -39,7 +39,7 @@ class AgentPlace:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatPlace:
-    """Sign of life of an agent or orchestrator."""
+    """The key of an agent's or orchestrator's heartbeat."""
 
     role: str
     name: str
@@ -47,7 +47,7 @@ class HeartbeatPlace:
 
 @dataclass(frozen=True, slots=True)
 class SpecPlace:
-    """Accepted intent of one object."""
+    """The etcd key of one object's validated manifest spec, such as an EIPPool's."""
 
     kind: str
     name: str
@@ -55,7 +55,7 @@ class SpecPlace:
 
 @dataclass(frozen=True, slots=True)
 class MachinePlace:
-    """Record of one machine."""
+    """The key of one state machine's record."""
 
     type: str
     name: str
@@ -63,7 +63,7 @@ class MachinePlace:
 
 @dataclass(frozen=True, slots=True)
 class HistoryPlace:
-    """One transition of a machine."""
+    """The key of one entry in a state machine's history."""
 
     type: str
     name: str
@@ -72,7 +72,7 @@ class HistoryPlace:
 
 @dataclass(frozen=True, slots=True)
 class DesiredPlace:
-    """One part of an agent's orders: what it has to make true for a pool, or as a member of a group."""
+    """The key of an agent's desired state for one object, such as a pool or a group."""
 
     role: str
     agent: str
@@ -82,7 +82,7 @@ class DesiredPlace:
 
 @dataclass(frozen=True, slots=True)
 class ReportPlace:
-    """An agent's report on everything but machines."""
+    """The key of an agent's host-level report."""
 
     role: str
     agent: str
@@ -90,7 +90,7 @@ class ReportPlace:
 
 @dataclass(frozen=True, slots=True)
 class ObservedPlace:
-    """An agent's report on one machine."""
+    """The key of an agent's observed state for one object, such as a pool."""
 
     role: str
     agent: str
@@ -100,7 +100,7 @@ class ObservedPlace:
 
 @dataclass(frozen=True, slots=True)
 class RequestPlace:
-    """An operator's request, later with the leader's answer."""
+    """The key of an operator's request and the leader's reply."""
 
     id: str
 

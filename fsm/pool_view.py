@@ -1,4 +1,7 @@
-"""The view of a machine: all that it is judged by, put together at one instant."""
+"""The snapshot of observations from which a pool's next event is derived.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -9,12 +12,12 @@ from fsm.types import Heartbeat
 from fsm.witness import GatewayView, Sight
 
 WAITED_FOR_GATEWAYS = 2
-"""Deadlines for which a deletion waits for gateways that announce the pool still: 30 s, and then 60 s."""
+"""How many deadlines (30 s, then 60 s) a deletion waits for gateways that still announce the pool."""
 
 
 @dataclass(frozen=True, slots=True)
 class PoolView:
-    """One machine and what matters to it at one instant. `spec` None: deleted. `now_s` is the leader's clock."""
+    """A pool's spec and observations at `now_s` on the leader's clock. `spec` is None if the pool was deleted."""
 
     now_s: float
     spec: PoolSpec | None
@@ -24,35 +27,38 @@ class PoolView:
     edge_reports: Mapping[str, EdgePoolReport] = field(default_factory=dict)
     node_reports: Mapping[str, NodePoolReport] = field(default_factory=dict)
     orders: Mapping[str, tuple[EdgePool, int]] = field(default_factory=dict)
-    """What each edge is told of the pool, and the revision at which that was written."""
+    """Each edge's current command for the pool, with its etcd revision."""
     ready_since_s: Mapping[str, float] = field(default_factory=dict)
     answering_since_s: Mapping[str, float] = field(default_factory=dict)
-    """Since when gateways have not been down."""
+    """When each gateway started answering probes after it was last down."""
     control_trouble: bool = False
-    """Most agents look stale at once, or the leader's own writes fail: then a stale heartbeat says nothing."""
+    """Most agents look stale at once, or the leader's own writes fail, so a stale heartbeat is not evidence."""
     intent_missing: bool = False
-    """It was accepted once, and the intent that the leader reads now lacks it."""
+    """The pool was accepted earlier but is missing from the leader's current manifests."""
     contested: bool = False
-    """An edge is told of another pool with one of its prefixes, which has to let go of it first."""
+    """An edge still has a command for another pool with an overlapping prefix, which must be released first."""
 
-    # All that the table has to know of how packets reach an owner. Whoever else holds an address answers it his way.
+    # These methods are all that the state machine knows about the data plane.
 
     def left(self, record: PoolRecord) -> Mapping[str, float] | None:
-        """The phases that were measured until nobody sent to the old owner any more; None while somebody may."""
+        """Return the move's phase durations in ms once no live edge routes to the old owner; otherwise None."""
         reports = self._confirmed(lambda r: r.epoch == record.epoch and r.withdrawn)
         return None if reports is None else phases(reports, "detect", "order", "withdraw")
 
     def arrived(self, record: PoolRecord, owner: str | None) -> Mapping[str, float] | None:
-        """The phases that were measured until everybody sent to that gateway; None while somebody does not."""
+        """Return the move's phase durations in ms once every live edge routes the pool to `owner`; otherwise None."""
         reports = self._confirmed(lambda r: r.epoch == record.epoch and r.installed and r.owner == owner)
         return None if reports is None else phases(reports, "peer_move")
 
     def sent(self, record: PoolRecord) -> bool:
-        """Whether somebody may send to the target already: edges are told of it in the step that chooses it."""
+        """Return whether an edge may already route the pool to the gateway that it is moving to.
+
+        This is always True, because the leader writes the edges' routing command as soon as it chooses that gateway.
+        """
         return True
 
     def prepared(self, record: PoolRecord, gateway: str | None) -> bool:
-        """Whether that gateway did as it was told under the record's epoch."""
+        """Return whether `gateway` reports the pool's current epoch, with its return path and BGP export as desired."""
         report = self.node_reports.get(gateway or "")
         if report is None or report.epoch != record.epoch or not report.answers:
             return False
@@ -60,32 +66,35 @@ class PoolView:
         return report.announcing == record.announce and report.serves in (None, wanted)
 
     def announced(self, record: PoolRecord) -> bool:
-        """Whether the owner's announcement is heard."""
+        """Whether every live edge receives the owner's BGP announcement."""
         return self._confirmed(lambda r: r.epoch == record.epoch and record.owner in r.announced_by) is not None
 
     def removed(self, record: PoolRecord) -> bool:
-        """Whether nothing is left of it anywhere."""
+        """Return whether every edge has removed the deleted pool and no gateway's BGP withdrawal is still awaited."""
         edges = [self.edge_reports.get(name) for name in self.edges]
         return bool(edges) and all(r is not None and r.removed for r in edges) and not announced_still(record, self)
 
     def _confirmed(self, holds: Callable[[EdgePoolReport], bool]) -> list[EdgePoolReport] | None:
-        """The fresh edges' reports if there are any and all of them confirm, else None."""
+        """Return the live edges' reports on the pool if every one of them satisfies the predicate `holds`.
+
+        Returns None otherwise, and if no edge is live or a live edge has not reported.
+        """
         reports = [self.edge_reports.get(name) for name in fresh_edges(self)]
         known = [r for r in reports if r is not None and holds(r)]
         return known if known and len(known) == len(reports) else None
 
 
 def fresh_edges(view: PoolView) -> list[str]:
-    return [name for name, sight in view.edges.items() if sight.heartbeat is Heartbeat.FRESH]
+    return [name for name, liveness in view.edges.items() if liveness.heartbeat is Heartbeat.FRESH]
 
 
 def all_edges_fresh(view: PoolView) -> bool:
-    """Every edge of the group can be asked."""
+    """Whether the group has edges and all of them have a fresh heartbeat."""
     return bool(view.edges) and len(fresh_edges(view)) == len(view.edges)
 
 
 def phases(reports: Iterable[EdgePoolReport], *names: str) -> dict[str, float]:
-    """The slowest edge's time of each phase."""
+    """Return the longest duration in ms that any edge reports for each named failover phase, such as `detect`."""
     times: dict[str, float] = {}
     for report in reports:
         for name in names:
@@ -95,15 +104,16 @@ def phases(reports: Iterable[EdgePoolReport], *names: str) -> dict[str, float]:
 
 
 def announced_still(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
-    """Gateways that a deletion waits for: an edge hears them announce, or they are alive and say so themselves.
+    """Return the gateways that still announce a deleted pool over BGP, according to an edge or their own live agent.
 
-    For two deadlines at most; the first may be over at once when an edge comes back. Where every edge has removed the
-    pool an announcement leads nobody anywhere, and a gateway that never obeys must not keep it for ever.
+    The result is empty once the deletion has timed out twice; the first timeout may fire as soon as an edge reconnects.
+    An announcement attracts no traffic once every edge has removed the pool, and a stuck gateway must not block the
+    deletion forever.
     """
     if record.retries >= WAITED_FOR_GATEWAYS:
         return ()
-    heard = {gateway for report in view.edge_reports.values() for gateway in report.announced_by}
+    announcing = {gateway for report in view.edge_reports.values() for gateway in report.announced_by}
     alive = {gateway.name for gateway in view.gateways.values() if gateway.heard}
     return tuple(
-        sorted(heard | {name for name in alive & view.node_reports.keys() if view.node_reports[name].announcing})
+        sorted(announcing | {name for name in alive & view.node_reports.keys() if view.node_reports[name].announcing})
     )

@@ -1,16 +1,16 @@
-"""Ports to the outside world, for code that also has to run in virtual time."""
+"""Interfaces for code that must run both in real time and in the simulator's virtual time."""
 
 from typing import Protocol
 
 
 class Clock(Protocol):
-    """A clock that never jumps: CLOCK_BOOTTIME on a real machine, the simulator's own in a test.
+    """A monotonic clock: CLOCK_BOOTTIME in production, virtual time in the simulator.
 
-    Stamps of two hosts are never compared with each other.
+    Timestamps from different hosts are never compared.
     """
 
     def now(self) -> float:
-        """Seconds since an arbitrary origin, rising also while the machine is suspended."""
+        """Seconds since an arbitrary origin, including time that the host was suspended."""
         ...
 
     async def sleep(self, seconds: float) -> None:

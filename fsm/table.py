@@ -1,7 +1,7 @@
-"""Tables of transitions: what a table is, how it is checked, how one event is put through it.
+"""Transition tables: their definition, their validation, and firing one event.
 
-The engine knows nothing of pools or egress policies; a machine type is a `Table` value and a record type.
-`transitions` runs synchronously on one shared machine and touches only the draft it is given.
+The engine knows nothing of pools or egress policies. The `transitions` library runs synchronously on one shared
+`Machine` per table, and changes only the working copy (`Draft`) that it is given.
 """
 
 from collections.abc import Callable, Iterable
@@ -12,7 +12,7 @@ from transitions import EventData, Machine
 
 
 class Draft(Protocol):
-    """The record being changed, as acts and guards see it: `state` plus whatever the table's own acts use."""
+    """The mutable object that guards and actions work on during a transition."""
 
     state: str
 
@@ -22,7 +22,7 @@ D = TypeVar("D", bound=Draft)
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """A state, what it means, and how long it may last (`deadline_ms`; None: as long as it likes)."""
+    """A state, its meaning, and how long it may last (`deadline_ms`; None for no limit)."""
 
     name: str
     meaning: str
@@ -31,7 +31,10 @@ class State:
 
 @dataclass(frozen=True, slots=True)
 class Row(Generic[D]):
-    """In any of `sources`, `event` leads to `dest` if `guard` holds; then `acts` run in order on the draft."""
+    """One state machine transition: in any state of `sources`, `event` leads to `dest` if `guard` holds.
+
+    The actions in `acts` then run in order.
+    """
 
     event: str
     sources: tuple[str, ...]
@@ -43,7 +46,7 @@ class Row(Generic[D]):
 
 @dataclass(frozen=True, slots=True)
 class Ignore:
-    """In any of `states`, any of `events` that no row takes changes nothing, for this reason."""
+    """Declares that a state machine ignores `events` in `states` when no transition matches, and gives the reason."""
 
     events: tuple[str, ...]
     states: tuple[str, ...]
@@ -51,11 +54,11 @@ class Ignore:
 
 
 class TableError(Exception):
-    """A table that must not be used; the text lists every fault found."""
+    """An invalid table. The message lists every error."""
 
 
 class Table(Generic[D]):
-    """A checked table. Raises `TableError` when it is built from rows that do not make one."""
+    """A validated transition table. The constructor raises `TableError` for an invalid one."""
 
     def __init__(
         self,
@@ -73,6 +76,7 @@ class Table(Generic[D]):
         if faults:
             raise TableError(f"table {name}: " + "; ".join(faults))
         self._reasons = {(e, s): i.reason for i in self.ignores for e in i.events for s in i.states}
+        self._handled = {(event, source) for event, source, _ in self.steps}
         self._machine = Machine(
             model=None,
             states=[str(name) for name in self.states],
@@ -84,20 +88,23 @@ class Table(Generic[D]):
 
     @property
     def steps(self) -> frozenset[tuple[str, str, str]]:
-        """(event, state before, state after) of every row."""
+        """The set of transitions that the table allows, each as (event, source state, destination state)."""
         return frozenset((str(row.event), str(source), str(row.dest)) for row in self.rows for source in row.sources)
 
     def fire(self, draft: D, event: str) -> bool:
-        """Put one event through; True if a row took it. An event that nobody wants leaves the draft as it is."""
+        """Run the transition that matches `event` and the state of `draft`, modifying `draft` in place.
+
+        Returns False, with `draft` unchanged, if no transition matches.
+        """
         if event not in self.events:
             raise ValueError(f"table {self.name} has no event {event!r}")
-        if not any(event == row.event and draft.state in row.sources for row in self.rows):
+        if (event, draft.state) not in self._handled:
             return False
         draft.state = str(draft.state)
         return bool(self._machine.events[event].trigger(draft))
 
     def reason(self, state: str, event: str) -> str:
-        """Why that event changes nothing in that state, where it does not."""
+        """Why the table ignores this event in this state."""
         return self._reasons.get((event, state), "no guard of its rows holds")
 
 
@@ -124,7 +131,7 @@ def _as_transition(row: Row[Any]) -> dict[str, Any]:
 
 
 def lint(table: Table[Any]) -> list[str]:
-    """Every fault of a table: unknown names, unreachable states, pairs neither row nor reasoned ignore, dead rows."""
+    """All errors of a table: unknown names, unreachable states, unhandled (state, event) pairs and dead rows."""
     faults: list[str] = []
     states, events = set(table.states), set(table.events)
     if table.initial not in states:
@@ -158,7 +165,10 @@ def _unreachable(table: Table[Any]) -> list[str]:
 
 
 def _partial(table: Table[Any]) -> list[str]:
-    """A pair must end in an unguarded row or an ignore; a row behind an unguarded one never fires."""
+    """Return an error for each (state, event) pair that is not fully handled, or is handled ambiguously.
+
+    Each pair needs either an unguarded row as its last row, or exactly one `Ignore`.
+    """
     faults: list[str] = []
     ignored = [(e, s) for i in table.ignores for e in i.events for s in i.states]
     faults += [f"({s}, {e}) is ignored twice" for e, s in sorted(set(ignored)) if ignored.count((e, s)) > 1]

@@ -1,11 +1,11 @@
-"""The words of the core: states, witnesses, judgements, profiles. Names are those of the records and the documents."""
+"""Shared enums and timing constants: pool states, gateway health and BFD profiles."""
 
 from dataclasses import dataclass
 from enum import StrEnum
 
 
 class PoolState(StrEnum):
-    """Where a pool stands. Every state's meaning is in `fsm.pool.STATES`, next to its deadline."""
+    """The states of a pool. `fsm.pool.STATES` gives each one's meaning and deadline."""
 
     PENDING = "Pending"
     ACTIVE_HEALTHY = "ActiveHealthy"
@@ -26,9 +26,9 @@ class Session(StrEnum):
     UP = "up"
     """BGP Established and BFD Up."""
     DOWN = "down"
-    """It was up in this BIRD process, and fell."""
+    """The session was up in the current BIRD process and then went down."""
     UNKNOWN = "unknown"
-    """BIRD is silent or new, the session was never up in it, or all sessions of the edge fell in one instant."""
+    """BIRD is unresponsive or just started, the session has never been up in it, or all sessions dropped at once."""
 
 
 class Probe(StrEnum):
@@ -38,9 +38,34 @@ class Probe(StrEnum):
     DOUBTFUL = "doubtful"
     """The last probe that was due is unanswered, the one before was answered."""
     FAILING = "failing"
-    """The last two that were due are unanswered."""
+    """The last two probes went unanswered."""
     UNKNOWN = "unknown"
-    """No probe was due yet, or nobody fresh is probing."""
+    """No probe has completed yet, or no live edge is probing."""
+
+
+class Feature(StrEnum):
+    """A gateway capability that only some pools need. A fault in it affects only those pools."""
+
+    IPV4 = "ipv4"
+    IPV6 = "ipv6"
+    EGRESS = "egress"
+    CONNTRACK_SYNC = "conntrack-sync"
+
+
+class SyncState(StrEnum):
+    """The state of conntrack sync with one peer."""
+
+    OK = "ok"
+    SYNCING = "syncing"
+    """Connected, but the peer's table has not arrived in full yet."""
+    LAGGING = "lagging"
+    """Entries take seconds to be installed, or events were lost and the resync is not finished."""
+    SILENT = "silent"
+    """No authenticated connection."""
+    FAILING = "failing"
+    """The local kernel rejects replicas, usually because its table is full."""
+    STOPPED = "stopped"
+    """The local sync process is dead or stalled."""
 
 
 class Heartbeat(StrEnum):
@@ -49,29 +74,29 @@ class Heartbeat(StrEnum):
     FRESH = "fresh"
     STALE = "stale"
     EXPIRED = "expired"
-    """Its lease is gone."""
+    """The agent's etcd lease has expired."""
 
 
 class Judgement(StrEnum):
-    """The witnesses' joint verdict on one gateway (docs/architecture.md, "Judgement")."""
+    """A gateway's health, combined from sessions, probes and heartbeats (docs/architecture.md)."""
 
     HEALTHY = "healthy"
     UNFIT = "unfit"
     DEAD = "dead"
-    """Unfit beyond doubt: session down and probe failing. Never damped."""
+    """The session is down and probes fail. Flap damping never delays this failover."""
     FLAP = "flap"
-    """Session down for a while, probe passing: move it with no packet lost."""
+    """The session has been down for a while but probes pass; triggers a planned move."""
     IMPAIRED = "impaired"
-    """Small packets pass, something else that clients need does not: move it with no packet lost."""
+    """Small probes pass but something else that clients need fails; triggers a planned move."""
     SUSPECT = "suspect"
-    """Traffic is fine, control is lost."""
+    """Traffic flows, but the gateway's agent sends no heartbeats."""
     NONE = "none"
-    """The witnesses do not suffice: nothing moves."""
+    """The evidence is inconclusive, so no pool moves."""
 
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """Timing of BFD and of the probe towards a gateway; both use one interval."""
+    """BFD and probe timers for the path from an edge to a gateway."""
 
     interval_ms: int
     multiplier: int
@@ -92,23 +117,23 @@ STALE_AFTER_MS = 1000
 """Age of the last heartbeat from which an agent is stale, in milliseconds."""
 
 PROBE_SETTLED_AFTER = 50
-"""Answered probes in a row after which a gateway's path is good enough to be ready."""
+"""Replies, since the last outage or heavy loss, after which a gateway's path is good enough to be ready."""
 
 FIRST_LAME_AFTER_MS = 10_000
-"""How long a new pool waits for a ready gateway while one answers, beyond the time that its probes need to settle."""
+"""How long a new pool waits for a ready gateway, beyond the probes' settling time, before accepting a degraded one."""
 
 SUSPECT_MOVE_AFTER_MS = 5000
 """How long a gateway is Suspect before `suspectAction: move` acts, in milliseconds."""
 
 FLAP_MOVE_AFTER_MS = 5000
-"""How long a session is down while probes pass until that is a reason to move, in milliseconds.
+"""How long a session must be down, while probes pass, before the pool moves.
 
-A session that BFD ended by mistake is back after BIRD's timers of 1 to 2 s, one of a BIRD that was restarted a second
-later. If packets stop meanwhile, the gateway is dead at once.
+After a false BFD alarm the session returns within BIRD's timers of 1 to 2 s, and a second later after a BIRD restart.
+If probes fail in the meantime, the gateway is declared dead immediately.
 """
 
 PARTIAL_AFTER_MS = 500
-"""How long edges must disagree on a gateway until it is said, in milliseconds: in a power cut they do for a moment."""
+"""How long edges must disagree about a gateway before that is reported. Any power cut makes them disagree briefly."""
 
 DAMPING_WINDOW_MS = 60_000
 DAMPING_FREE_MOVES = 3
@@ -118,10 +143,10 @@ DAMPING_LONGEST_MS = 300_000
 
 @dataclass(frozen=True, slots=True)
 class Instant:
-    """One moment of the leader: its own clock for arithmetic, the wall clock only for people.
+    """A point in time on the leader's monotonic clock and on the wall clock.
 
-    `now_s` is CLOCK_BOOTTIME in seconds and is never compared with another host's;
-    `wall_ms` is Unix time in milliseconds and is never used for a decision.
+    `now_s` is CLOCK_BOOTTIME in seconds and is never compared with another host's. `wall_ms` is Unix time in
+    milliseconds, for display, and is never used for a decision.
     """
 
     now_s: float
@@ -129,4 +154,4 @@ class Instant:
 
 
 MANUAL = "ManualFailover"
-"""A condition that says how a pool is meant to be, and not what is wrong with it."""
+"""The type of the condition that marks a pool with manual failover. It is informational, not a fault."""

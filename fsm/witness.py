@@ -1,12 +1,21 @@
-"""Witness rules: from what edges and agents report to a judgement of each gateway.
+"""Evaluates each gateway's health from the reports of edges and node agents.
 
-The judgement table is the one of docs/architecture.md; `judge` is that table, `view_gateway` feeds it.
+`judge` implements the decision table in docs/architecture.md; `view_gateway` applies it across all edges.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeReport, GatewayDrain, GatewayWitness, NodeReport
+from fsm.records import (
+    AgentRecord,
+    EdgeGatewaySpec,
+    EdgeReport,
+    GatewayDrain,
+    GatewayWitness,
+    NodeReport,
+    PathFault,
+    SyncReport,
+)
 from fsm.types import PROBE_UNFIT_AFTER, Heartbeat, Judgement, Probe, Session
 
 UNSEEN = GatewayWitness()
@@ -14,7 +23,10 @@ UNSEEN = GatewayWitness()
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """Signs of life of an agent, to the leader. `age_s`: since its last heartbeat committed; `fresh_since_s`: stamp."""
+    """An agent's liveness as seen by the leader.
+
+    `age_s` is the age of its last committed heartbeat; `fresh_since_s` is when its heartbeats last became fresh.
+    """
 
     heartbeat: Heartbeat = Heartbeat.EXPIRED
     age_s: float = 0.0
@@ -24,7 +36,7 @@ class Sight:
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """All observations at one instant, as the leader holds them."""
+    """The leader's snapshot of all agents' liveness and reports, and of gateway drains."""
 
     edges: Mapping[str, Sight] = field(default_factory=dict)
     nodes: Mapping[str, Sight] = field(default_factory=dict)
@@ -35,61 +47,76 @@ class World:
 
 @dataclass(frozen=True, slots=True)
 class GatewayView:
-    """One gateway as it is judged. `ready`: fit to take a pool now; `not_ready` says why not."""
+    """A gateway's evaluated health. `ready` means that it can take a pool now; `not_ready` lists the reasons if not."""
 
     name: str
     judgement: Judgement
     ready: bool
     drained: bool = False
     drained_why: str = ""
-    """By whom and why, if it was an order."""
+    """Who requested the drain and why, if an operator or Kubernetes did."""
     leaving: bool = False
     answers: bool = False
-    """Some packets pass at least: better than a dead one."""
+    """At least some probes are answered, so the gateway can serve as a last resort."""
     heard: bool = False
     """Its agent's heartbeat is fresh."""
     usable: bool = False
-    """Ready, or short of it only by a late heartbeat or a lost probe: no reason to take it out of a plan."""
+    """Ready, except perhaps for a late heartbeat or a lost probe; enough to remain a failover plan's target."""
     suspect_s: float = 0.0
     lacking: tuple[str, ...] = ()
-    """What clients that come by one of the edges need of it and do not get, although small packets pass."""
+    """Impairments that affect clients although small probes pass."""
     down_at: tuple[str, ...] = ()
-    """Edges at which it is down, where it is not so at all of them."""
+    """The edges that see the gateway as down, if only some do."""
     by_edge: Mapping[str, Judgement] = field(default_factory=dict)
-    """What each edge with a fresh agent says of it."""
+    """The gateway's health according to each live edge."""
     evidence: Mapping[str, str] = field(default_factory=dict)
     not_ready: tuple[str, ...] = ()
+    awaited: bool = False
+    """It may be about to return from an outage of all gateways: its pools wait for it."""
+    service: str = ""
+    """In the view of a pool with a health check, the check's result on this gateway."""
+    blocked: bool = False
+    """In a pool's view: its health check fails here, or a forward path fault is known to cut off its clients."""
+    lost_family: str = ""
+    """In the view of a dual-stack pool, an address family that was left out because no gateway serves it."""
+    dead_edges: tuple[str, ...] = ()
+    """Edges whose agent is silent, and from which this gateway receives nothing either."""
+    faults: tuple[PathFault, ...] = ()
+    edge_faults: tuple[tuple[str, PathFault], ...] = ()
+    """Forward path faults on the gateway, and on the edges in front of it."""
+    sync: SyncReport | None = None
+    """Its conntrack sync report, if its agent is fresh and sends one."""
 
 
 def lacking(seen: GatewayWitness) -> tuple[str, ...]:
-    """Needs of clients that a gateway does not meet by that edge, although small packets pass."""
+    """Return a message for each impairment, such as packet loss, that an edge observes on a reachable gateway."""
     if seen.lossy:
-        return ("a tenth of the packets and more are lost",)
+        return ("10% or more of the packets are lost" + (" to congestion" if seen.congested else ""),)
     if seen.probe == Probe.FAILING:
         return ()
-    found = {"large packets are lost": seen.full_size, "no new connection is let in": seen.new_connections}
-    return tuple(what for what, word in found.items() if word == Probe.FAILING)
+    found = {"large packets are lost": seen.full_size, "new connections are blocked": seen.new_connections}
+    return tuple(what for what, value in found.items() if value == Probe.FAILING)
 
 
 def answers(seen: GatewayWitness) -> bool:
-    """Some packets pass at least."""
+    """Return whether the gateway replies to at least some of the edge's data path probes."""
     return seen.lossy or seen.probe == Probe.PASSING
 
 
 def judge(seen: GatewayWitness, heartbeat: str) -> Judgement:
-    """The judgement table, for one edge's word on one gateway.
+    """Return a gateway's health verdict from its heartbeat and from one edge's BGP session and probe results.
 
-    On a lossy path sessions fall and probes fail for a moment all the time: that is no death, nor any haste.
-    A probe that is `doubtful` decides nothing yet: with the session up it counts as passing, else the next one due is
-    awaited, which is less than one probe interval away.
+    On a lossy path, sessions and probes fail briefly all the time, so the gateway is impaired rather than dead. A
+    `doubtful` probe counts as passing while the session is up; otherwise the next probe decides, within one interval.
+    Congestion is never a reason to move: the load would follow the pool.
     """
     if seen.lossy:
-        return Judgement.IMPAIRED
+        return Judgement.NONE if seen.congested else Judgement.IMPAIRED
     unfit_by_probe = seen.probe == Probe.FAILING and seen.missed >= PROBE_UNFIT_AFTER
     if seen.session == Session.DOWN:
         if seen.probe == Probe.FAILING:
             return Judgement.DEAD
-        return Judgement.FLAP if seen.probe == Probe.PASSING else Judgement.NONE
+        return Judgement.FLAP if seen.probe == Probe.PASSING and not seen.congested else Judgement.NONE
     if seen.session == Session.UNKNOWN:
         return Judgement.UNFIT if unfit_by_probe else Judgement.NONE
     if unfit_by_probe:
@@ -105,9 +132,9 @@ IS_DOWN = (Judgement.DEAD, Judgement.UNFIT, Judgement.FLAP)
 
 
 def combine(words: Sequence[Judgement]) -> Judgement:
-    """Several edges' words as one: down, or impaired, only where all who can see say so.
+    """Return one health verdict for a gateway from those of several edges: down or impaired only if all agree.
 
-    Down everywhere, but not in the same way, is unfit: at one edge at least no packet passes.
+    If it is down at every edge but in different ways, it is unfit, because at least one edge gets no packets through.
     """
     if not words:
         return Judgement.NONE
@@ -116,16 +143,16 @@ def combine(words: Sequence[Judgement]) -> Judgement:
         return Judgement.NONE
     if down:
         return down.pop() if len(down) == 1 else Judgement.UNFIT
-    for word in (Judgement.NONE, Judgement.SUSPECT):
-        if word in words:
-            return word
+    for value in (Judgement.NONE, Judgement.SUSPECT):
+        if value in words:
+            return value
     return Judgement.IMPAIRED if set(words) == {Judgement.IMPAIRED} else Judgement.HEALTHY
 
 
 def seeing_edges(group: EdgeGatewaySpec, world: World) -> tuple[str, ...]:
-    """Edges whose word counts: with a fresh agent, and of those the ones that are not cut off, if there are some.
+    """Return the edges that decide gateway health: those with a fresh heartbeat, except isolated ones unless all are.
 
-    An edge that no gateway reaches while another one is reached has a fault of its own, and says nothing of gateways.
+    If an edge reaches no gateway while another edge does, the fault is that edge's and not the gateways'.
     """
     fresh = tuple(e.name for e in group.edges if _heartbeat(world.edges.get(e.name)) is Heartbeat.FRESH)
     if len(fresh) < 2:
@@ -134,19 +161,19 @@ def seeing_edges(group: EdgeGatewaySpec, world: World) -> tuple[str, ...]:
 
 
 def _is_cut_off(report: EdgeReport | None, gateways: Iterable[str]) -> bool:
-    """No gateway that it has a tunnel with is up or answers. One that has only begun to look does not know that yet."""
+    """Whether all of the edge's gateways have no session and failing probes. Unknown probe results do not count."""
     if report is None:
         return False
-    witnesses = (report.gateways[name] for name in gateways if name in report.gateways)
-    return all(w.session != Session.UP and w.probe == Probe.FAILING for w in witnesses)
+    observations = (report.gateways[name] for name in gateways if name in report.gateways)
+    return all(w.session != Session.UP and w.probe == Probe.FAILING for w in observations)
 
 
 def lan_is_lost(name: str, group: EdgeGatewaySpec, world: World) -> bool:
-    """Whether a gateway reaches no other node on the cluster LAN while others do; no single one of them decides that.
+    """Whether the gateway reaches no node on the cluster LAN while other gateways confirm that the LAN works.
 
-    Either two other gateways reach somebody besides it. Or one reaches a node that this one itself misses by its own
-    configuration: a standby that lies, or is deaf to its neighbour, gains nothing by it. That a neighbour reached us
-    says nothing once we don't reach it: it may have died since.
+    Either two other gateways must reach some node besides this one, or one must reach a configured probe target that
+    this gateway misses. A single faulty or lying standby thus cannot force a move. A neighbour's report of reaching
+    this gateway is ignored, because the neighbour may have died since.
     """
     report = world.node_reports.get(name)
     if report is None or not report.lan_targets or report.lan_reached:
@@ -156,107 +183,119 @@ def lan_is_lost(name: str, group: EdgeGatewaySpec, world: World) -> bool:
     record = world.nodes[name].record
     own = record.lan_address if record is not None else ""
     others = [_reached_by(other, own, group, world) for other in group.gateways if other != name]
-    witnesses = [reached for reached in others if reached]
-    return len(witnesses) > 1 or any(reached & set(report.lan_missed) for reached in witnesses)
+    observations = [reached for reached in others if reached]
+    return len(observations) > 1 or any(reached & set(report.lan_missed) for reached in observations)
 
 
 def _reached_by(name: str, but: str, group: EdgeGatewaySpec, world: World) -> set[str]:
-    """Nodes that a gateway reaches on the LAN by its own word, if it is alive to give it and no edge has just lost it.
+    """The LAN addresses, except `but`, that a gateway reports reaching.
 
-    A dead neighbour's last word proves nothing.
+    Empty if its heartbeat is stale or an edge sees it as down, because its last report may be outdated.
     """
     report = world.node_reports.get(name)
     if report is None or _heartbeat(world.nodes.get(name)) is not Heartbeat.FRESH:
         return set()
-    seen = [_witness(world.edge_reports.get(edge), name) for edge in seeing_edges(group, world)]
+    seen = [_observation(world.edge_reports.get(edge), name) for edge in seeing_edges(group, world)]
     if any(w.session == Session.DOWN or w.probe == Probe.FAILING for w in seen):
         return set()
     return set(report.lan_answering) - {but}
 
 
 def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView:
-    """Judge one gateway of a group."""
-    sight = world.nodes.get(name, Sight())
+    """Return a gateway's health verdict, whether it can take a pool, and if not why, from edge and node reports."""
+    liveness = world.nodes.get(name, Sight())
     report = world.node_reports.get(name)
     everywhere = {
-        e.name: _witness(world.edge_reports.get(e.name), name)
+        e.name: _observation(world.edge_reports.get(e.name), name)
         for e in group.edges
         if _heartbeat(world.edges.get(e.name)) is Heartbeat.FRESH
     }
-    by_edge = {e: judge(w, sight.heartbeat) for e, w in everywhere.items()}
+    by_edge = {e: judge(w, liveness.heartbeat) for e, w in everywhere.items()}
     seeing = seeing_edges(group, world)
     judgement, seen = combine([by_edge[e] for e in seeing]), [everywhere[e] for e in seeing]
-    down_at = tuple(edge for edge, word in by_edge.items() if word in IS_DOWN)
+    down_at = tuple(edge for edge, value in by_edge.items() if value in IS_DOWN)
     lan_lost = lan_is_lost(name, group, world)
     if lan_lost and judgement not in IS_DOWN:
         judgement = Judgement.UNFIT
-    lame = report.lacking if report is not None and sight.heartbeat is Heartbeat.FRESH else ()
-    if lame and judgement is Judgement.HEALTHY:
+    current = report if liveness.heartbeat is Heartbeat.FRESH else None
+    impairments = current.lacking if current else ()
+    if name in group.nodes_not_ready:
+        impairments += ("its Kubernetes Node is NotReady",)
+    if impairments and judgement is Judgement.HEALTHY:
         judgement = Judgement.IMPAIRED
-    drained, leaving = name in world.drains or name in group.leaving, bool(report and report.leaving)
-    lasting = _shortcomings(report, seen, lan_lost, drained, leaving)
-    passing = _hesitations(sight, seen)
-    not_ready = (*passing, *lasting, *lame)
+    drain, cordon = world.drains.get(name), group.cordoned.get(name)
+    drained_why = f" by {drain.by}: {drain.reason}" if drain else f" by Kubernetes: {cordon}" if cordon else ""
+    drained, leaving = bool(drained_why) or name in group.leaving, bool(report and report.leaving)
+    persistent = _persistent_reasons(report, seen, lan_lost, drained, leaving)
+    transient = _transient_reasons(liveness, seen)
+    not_ready = (*transient, *persistent, *impairments)
     return GatewayView(
         name=name,
         judgement=judgement,
         ready=judgement is Judgement.HEALTHY and not not_ready,
         drained=drained,
-        drained_why=f" by {drain.by}: {drain.reason}" if (drain := world.drains.get(name)) else "",
+        drained_why=drained_why,
         leaving=leaving,
         answers=bool(seen) and not lan_lost and all(answers(w) for w in seen),
-        heard=sight.heartbeat is Heartbeat.FRESH,
+        heard=liveness.heartbeat is Heartbeat.FRESH,
         usable=judgement in (Judgement.HEALTHY, Judgement.SUSPECT)
-        and not lasting
-        and sight.heartbeat is not Heartbeat.EXPIRED,
-        suspect_s=sight.age_s if judgement is Judgement.SUSPECT else 0.0,
-        lacking=tuple(dict.fromkeys([*(what for w in seen for what in lacking(w)), *lame])),
+        and not persistent
+        and liveness.heartbeat is not Heartbeat.EXPIRED,
+        suspect_s=liveness.age_s if judgement is Judgement.SUSPECT else 0.0,
+        lacking=tuple(dict.fromkeys([*(what for w in seen for what in lacking(w)), *impairments])),
         down_at=down_at if len(down_at) < len(by_edge) else (),
         by_edge=by_edge,
-        evidence=_evidence(sight, everywhere, lan_lost),
+        evidence=_evidence(liveness, everywhere, lan_lost),
         not_ready=not_ready,
+        awaited=any(w.awaited for w in seen),
+        dead_edges=tuple(edge for edge in current.silent_edges if edge not in everywhere) if current else (),
+        sync=current.sync if current else None,
+        faults=report.faults if report else (),
+        edge_faults=tuple((e, f) for e in everywhere if e in world.edge_reports for f in world.edge_reports[e].faults),
     )
 
 
 def restless(view: GatewayView) -> GatewayView:
-    """The gateway's view, of no use for the moment: by its own word it comes and goes."""
-    return replace(view, ready=False, usable=False, not_ready=(*view.not_ready, "comes and goes"))
+    """Mark a gateway as not ready and not usable because its self-reported readiness is flapping."""
+    return replace(view, ready=False, usable=False, not_ready=(*view.not_ready, "flapping"))
 
 
-def _witness(report: EdgeReport | None, gateway: str) -> GatewayWitness:
+def _observation(report: EdgeReport | None, gateway: str) -> GatewayWitness:
     return report.gateways.get(gateway, UNSEEN) if report is not None else UNSEEN
 
 
-def _heartbeat(sight: Sight | None) -> Heartbeat:
-    return sight.heartbeat if sight else Heartbeat.EXPIRED
+def _heartbeat(liveness: Sight | None) -> Heartbeat:
+    return liveness.heartbeat if liveness else Heartbeat.EXPIRED
 
 
-def _hesitations(sight: Sight, seen: list[GatewayWitness]) -> tuple[str, ...]:
-    """Passing reasons why a gateway is not ready; the lasting ones are in `_shortcomings`."""
+def _transient_reasons(liveness: Sight, seen: list[GatewayWitness]) -> tuple[str, ...]:
+    """Return the short-lived reasons why a gateway is not ready; these alone do not remove it from failover plans."""
     reasons: list[str] = []
-    if sight.heartbeat is not Heartbeat.FRESH:
-        reasons.append(f"heartbeat {sight.heartbeat}")
-    if any(not w.settled for w in seen):
+    if liveness.heartbeat is not Heartbeat.FRESH:
+        reasons.append(f"heartbeat {liveness.heartbeat}")
+    if failing := sorted({w.family for w in seen if w.family and w.probe == Probe.FAILING}):
+        reasons.append(f"{' and '.join(failing)} probes fail")
+    elif any(not w.settled for w in seen):
         reasons.append("probes not settled")
     return tuple(reasons)
 
 
-def _shortcomings(
+def _persistent_reasons(
     report: NodeReport | None,
     seen: list[GatewayWitness],
     lan_lost: bool,
     drained: bool,
     leaving: bool,
 ) -> tuple[str, ...]:
-    """Lasting reasons why a gateway is not ready; the passing ones are in `_hesitations`."""
+    """Return the lasting reasons why a gateway is not ready for pools, such as a failed precondition or a drain."""
     reasons: list[str] = []
     if report is None:
         reasons.append("no report from its agent")
     elif not report.ready:
-        failed = [p.name for p in report.preconditions if not p.ok]
+        failed = [f"{p.name} ({p.detail})" if p.feature else p.name for p in report.preconditions if not p.ok]
         reasons.append(f"preconditions: {', '.join(failed) or 'not all checked'}")
     if not seen:
-        reasons.append("no edge with a fresh agent")
+        reasons.append("no edge agent is sending heartbeats")
     if not_up := sorted({w.reason or w.session for w in seen if w.session != Session.UP}):
         reasons.append(f"session not up ({', '.join(not_up)})")
     reasons += dict.fromkeys(what for w in seen for what in lacking(w))
@@ -270,24 +309,24 @@ def _shortcomings(
 
 
 def evidence_of(seen: GatewayWitness) -> dict[str, str]:
-    """Evidence of one edge on a gateway, in the words of a record."""
-    words = {"session": seen.session, "probe": seen.probe, "probe_family": seen.family, "session_reason": seen.reason}
-    return {name: str(word) for name, word in words.items() if word}
+    """Return a gateway's BGP session and probe status at one edge as text fields, stored to explain a pool's move."""
+    values = {"session": seen.session, "probe": seen.probe, "probe_family": seen.family, "session_reason": seen.reason}
+    return {name: str(value) for name, value in values.items() if value}
 
 
-def _evidence(sight: Sight, seen: Mapping[str, GatewayWitness], lan_lost: bool) -> Mapping[str, str]:
+def _evidence(liveness: Sight, seen: Mapping[str, GatewayWitness], lan_lost: bool) -> Mapping[str, str]:
     return {
-        "session": _each({e: w.session for e, w in seen.items()}) or "unseen",
-        "probe": _each({e: w.probe for e, w in seen.items()}) or "unseen",
-        "heartbeat": str(sight.heartbeat),
-        **({"probe_family": f} if (f := _each({e: w.family for e, w in seen.items()})) else {}),
+        "session": _per_edge({e: w.session for e, w in seen.items()}) or "unseen",
+        "probe": _per_edge({e: w.probe for e, w in seen.items()}) or "unseen",
+        "heartbeat": str(liveness.heartbeat),
+        **({"probe_family": f} if (f := _per_edge({e: w.family for e, w in seen.items()})) else {}),
         **({"lan": "lost"} if lan_lost else {}),
-        **({"session_reason": r} if (r := _each({e: w.reason for e, w in seen.items()})) else {}),
+        **({"session_reason": r} if (r := _per_edge({e: w.reason for e, w in seen.items()})) else {}),
     }
 
 
-def _each(words: Mapping[str, str]) -> str:
-    """The edges' words as one text: each with its name, if there are several; one that says nothing is left out."""
-    if len(words) == 1:
-        return next(iter(words.values()))
-    return ", ".join(f"{edge} {word}" for edge, word in words.items() if word)
+def _per_edge(values: Mapping[str, str]) -> str:
+    """Join the edges' non-empty values, prefixing each with the edge's name if there are several edges."""
+    if len(values) == 1:
+        return next(iter(values.values()))
+    return ", ".join(f"{edge} {value}" for edge, value in values.items() if value)

@@ -1,11 +1,11 @@
-"""Text of others, made fit to be kept and shown: one line, without control characters, and no longer than it may be."""
+"""Sanitises untrusted text for storage and display."""
 
 TEXT = 400
-"""Characters of an error, a reason or a cause that are kept."""
+"""The maximum length of a stored error, reason or cause, in characters."""
 
 
 def shown(text: str, most: int = TEXT) -> str:
-    """The text as one printable line of at most that many characters; the end says where something is left out."""
+    """Reduce the text to one printable line of at most `most` characters, ending in "..." if truncated."""
     if len(text) <= most and text.isprintable():
         return text
     line = " ".join("".join(c if c.isprintable() else " " for c in text[: 2 * most]).split())

@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import types
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -15,10 +16,12 @@ from pathlib import Path
 
 import pytest
 import uvloop
+from bgplb_lab import programs
 from hypothesis import HealthCheck, settings
 from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
+from tests import pinned
 from tests.turns import ALONE, TOGETHER, Turns
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -26,31 +29,49 @@ REPOSITORY = Path(__file__).resolve().parents[1]
 # The order in which folders of tests run, and the line that announces each. A folder
 # that is not named here runs after the quick ones, before the servers are needed.
 TIERS = {
-    "style": "the rules of the house: imports, banned calls, sizes",
+    "style": "project rules: imports, banned calls, setup",
     "fsm": "the core: tables, rules, properties",
-    "scripts": "conversations with the core, compared with golden output",
+    "scripts": "scripted event sequences, compared with golden output",
     "sim": "deterministic simulation",
     "model": "exhaustive exploration of small systems",
     "birdctl": "BIRD's control protocol and configuration",
-    "dataplane": "the kernel's state as values, and the real kernel in a namespace",
-    "config": "configuration and manifests: what is accepted, what is refused and in which words",
+    "dataplane": "the kernel state model, and the real kernel in a namespace",
+    "config": "validation and error messages of configuration and manifests",
     "cli": "commands, views, admin socket",
-    "leader": "the leader's loop on a fake store, with agents of paper",
-    "agents": "edge and node agent with everything around them in memory",
+    "leader": "the leader loop with a fake store and fake agents",
+    "agents": "edge and node agents with in-memory dependencies",
     "wiring": "the daemons as real processes",
-    "trust": "what leaks, and which rights are left",
-    "docs": "pages: links, commands, freshness",
+    "trust": "secret handling and least privilege",
+    "compat": "interfaces and stored data of earlier releases",
+    "docs": "documentation: links, commands, generated pages",
     "contract": "one suite against the fake and the real etcd, BIRD and kernel",
     "kubernetes": "a real Kubernetes API server",
-    "egress": "tenants on a kernel with SRv6",
-    "packages": "the Debian packages, and a machine that has them installed",
-    "containers": "the image, and containers of it",
-    "vm": "the stock kernel in a virtual machine",
+    "egress": "tenant egress on a kernel with SRv6",
+    "packages": "building and installing the Debian packages",
+    "containers": "building and running the container image",
+    "vm": "kernel WireGuard and IPVS, in a guest kernel",
     "lab": "whole labs: namespaces, real packets, faults",
 }
 QUICK = ("style", "fsm", "scripts", "sim", "model")
 LAST = ("contract", "kubernetes", "lab")
 SERVERS = ("wiring", "trust", "contract", "kubernetes", "egress", "containers", "vm", "lab")
+# Tests of `make test-system`, by the start of their ids, and the exceptions. Single cases carry the marker themselves.
+SYSTEM = (
+    "tests/contract/kernel/test_ufw.py",
+    "tests/egress/",
+    "tests/kubernetes/test_install.py",
+    "tests/kubernetes/test_metallb.py",
+    "tests/lab/test_lab_",
+    "tests/packages/",
+    "tests/sim/test_planted.py::test_a_planted_fault_is_found",
+    "tests/style/test_from_nothing.py",
+    "tests/trust/",
+    "tests/vm/test_lab_kernel.py",
+    "tests/wiring/",
+)
+NOT_SYSTEM = ("tests/lab/test_lab_failover.py", "tests/packages/test_sources.py")
+# Markers of tests that have a make target of their own.
+ON_DEMAND = ("chaos", "vm", "containers")
 # A hung lab must end the run with a traceback, not stop it for ever.
 LAB_TIMEOUT_S = 600
 NAMESPACES = Path("/run/netns")
@@ -85,8 +106,17 @@ settings.load_profile("bgplb")
 def pytest_configure(config: pytest.Config) -> None:
     """Turn SIGTERM into an interrupt, so that a run that is told to stop still tears down what its tests made."""
 
-    def stop(number: int, frame: types.FrameType | None) -> None:
+    def interrupt() -> None:
         raise KeyboardInterrupt
+
+    def stop(number: int, frame: types.FrameType | None) -> None:
+        if controller := config.pluginmanager.get_plugin("dsession"):
+            # Raise from xdist's event loop. Here the exception could be lost in a finalizer, or leave the event
+            # queue locked. The interrupted code may hold that lock, so another thread posts the event.
+            controller.worker_sigterm = interrupt
+            threading.Thread(target=controller.queue.put, args=[("sigterm", {})]).start()
+        else:
+            interrupt()
 
     signal.signal(signal.SIGTERM, stop)
     if "not many" in config.option.markexpr:
@@ -165,6 +195,29 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if tier_of(item.path) in SERVERS:
         item.add_marker(pytest.mark.servers)
+    on_demand = any(map(item.get_closest_marker, ON_DEMAND))
+    if item.nodeid.startswith(SYSTEM) and not item.nodeid.startswith(NOT_SYSTEM) and not on_demand:
+        item.add_marker(pytest.mark.system)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    pinned.may_build = any(map(item.get_closest_marker, ("system", *ON_DEMAND)))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def lab_programs() -> Iterator[None]:
+    """A lab that a test starts gets its programs as the test would: outside the time limit."""
+    find = programs.find
+
+    def find_made(names: Sequence[str], say: Callable[[str], None]) -> dict[str, Path]:
+        for name in names:
+            pinned.pinned(name)
+        return find(names, say)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(programs, "find", find_made)
+        yield
 
 
 @pytest.hookimpl(trylast=True)

@@ -8,7 +8,7 @@ import typer.main
 from orchestrator.cli.main import app
 
 LAB = ("lab", "verify")
-"""The plug-ins that have tests of their own."""
+"""The commands that are tested in a lab."""
 
 
 def words(command: Any, path: tuple[str, ...] = ()) -> Iterator[str]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from fsm.fence import FenceState, Refusal, accept_all, execute_all, forget
 from fsm.records import EdgePool, EdgePoolReport, GatewayWitness, NodePool, NodePoolReport
 from fsm.types import PROBE_UNFIT_AFTER
-from orchestrator.agents.plans import due_plans, next_plans
+from orchestrator.agents.edge.plans import due_plans, next_plans
 
 SETTLE_S = 2.5
 """Fifty answered probes, 50 ms apart."""
@@ -35,6 +35,10 @@ class PaperGateway:
     """Its agent does what it is told; if not, it only lives."""
     leaving: bool = False
     good_since_s: float = 0.0
+    ipv6: bool = True
+    """IPv6 passes if IPv4 does."""
+    service: str = "passing"
+    """The result of every health check that it runs."""
     orders: dict[str, NodePool] = field(default_factory=dict)
     """What it carries out, by pool."""
     announcing: set[str] = field(default_factory=set)
@@ -63,7 +67,10 @@ class PaperGateway:
 
     def tells(self, pool: str) -> NodePoolReport | None:
         order = self.orders.get(pool)
-        return None if order is None else NodePoolReport(order.epoch, order.announce, True, serves=order.serves)
+        if order is None:
+            return None
+        service = self.service if order.health_check else "unknown"
+        return NodePoolReport(order.epoch, order.announce, True, serves=order.serves, service=service)
 
     def die(self) -> None:
         """Its power goes, and its announcement file with it: that lived on tmpfs."""
@@ -72,14 +79,18 @@ class PaperGateway:
     def witness(self, now_s: float) -> GatewayWitness:
         """What an edge sees of it whose own link is well."""
         session = "up" if self.powered and self.bird and not self.lossy else "down"
-        return GatewayWitness(
+        seen = GatewayWitness(
             session=session,
             probe="passing" if self.passes else "failing",
             missed=0 if self.passes else PROBE_UNFIT_AFTER,
             settled=session == "up" and self.passes and now_s >= self.good_since_s + SETTLE_S,
             full_size="passing" if self.passes and self.large else "failing",
+            new_connections="passing" if self.passes else "unknown",
             lossy=self.lossy and self.passes,
         )
+        if self.passes and not self.ipv6:
+            return GatewayWitness(session, "failing", PROBE_UNFIT_AFTER, family="IPv6", ipv4=seen)
+        return seen
 
 
 @dataclass

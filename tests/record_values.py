@@ -11,13 +11,16 @@ Plain = Mapping[object, st.SearchStrategy[Any]]
 """What there may be of texts, numbers, truths and None."""
 
 
-def values(hint: Any, plain: Plain) -> st.SearchStrategy[Any]:
+def values(hint: Any, plain: Plain, within: tuple = ()) -> st.SearchStrategy[Any]:
     """Values of a field's type, or of a record's."""
     if hint in plain:
         return plain[hint]
     if isinstance(hint, type) and dataclasses.is_dataclass(hint):
-        return st.builds(hint, **{name: values(inner, plain) for name, inner in get_type_hints(hint).items()})
-    parts = [values(part, plain) for part in get_args(hint) if part is not ...]
+        if within.count(hint) == 2:  # a record that may contain its own kind
+            return st.nothing()
+        fields = get_type_hints(hint).items()
+        return st.builds(hint, **{name: values(inner, plain, (*within, hint)) for name, inner in fields})
+    parts = [values(part, plain, within) for part in get_args(hint) if part is not ...]
     if get_origin(hint) is tuple:
         return st.lists(parts[0], max_size=3).map(tuple)
     if get_origin(hint) is Mapping:

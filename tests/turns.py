@@ -5,7 +5,7 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
-ALONE = ("tests/dataplane/test_aside.py", "tests/lab/test_lab_")
+ALONE = ("tests/dataplane/test_loop_thread.py", "tests/lab/test_lab_")
 """Where packets are counted or milliseconds judged: they come last, and nothing else runs meanwhile."""
 ONE_BY_ONE = tuple(
     f"tests/{folder}/" for folder in ("agents", "contract/bird", "contract/kernel", "fsm", "leader", "sim", "wiring")
@@ -13,7 +13,7 @@ ONE_BY_ONE = tuple(
 """Where each test has all for itself; elsewhere a file stays together, since its tests may share a server."""
 
 
-TOGETHER = ("tests/egress/", "tests/kubernetes/", "tests/packages/")
+TOGETHER = ("tests/egress/", "tests/kubernetes/", "tests/packages/", "tests/vm/")
 """Folders whose tests share what is started or built once for all of them: one worker has them, and begins early."""
 
 

@@ -1,1 +1,1 @@
-"""Connections that several gateways know: the kernel's table of them, told to the others and taken from them."""
+"""Conntrack sync: replicates connection tracking entries between the gateways of a group."""

@@ -1,34 +1,33 @@
-"""The kernel's table of connections: its news, its whole, and entries put into it."""
+"""The kernel's conntrack table over ctnetlink: events, dumps, and batched reads and writes."""
 
 import errno
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.wire import Connection
 from dataplane.errors import KernelRefused
 
-_NETLINK_NETFILTER, _SOL_NETLINK, _ADD_MEMBERSHIP = 12, 270, 1
-_NEWS_OF_NEW, _NEWS_OF_CHANGE = 1, 2
-"""NFNLGRP_CONNTRACK_*. Ends are no news: every copy ends by itself."""
-_SO_RCVBUFFORCE = 33
-_BUFFER_BYTES, _DATAGRAM_BYTES = 64 << 20, 1 << 17
-"""Some 50,000 changes: they wait while this process does."""
-_AT_ONCE = 1000
-"""Datagrams of news read in a row: others wait for us as well."""
-_ANSWER_WITHIN_S = 5.0
-_ABOUT_S = 1
-"""The kernel counts whole seconds."""
-_KEPT = wire.SEEN_REPLY | wire.ASSURED
-"""The kernel never takes these back: an entry without them is another connection."""
+_NETLINK_NETFILTER, _SOL_NETLINK, _ADD_MEMBERSHIP, _SO_RCVBUFFORCE = 12, 270, 1, 33
+_EVENT_GROUPS = (1, 2, 3)
+"""NFNLGRP_CONNTRACK_NEW, _UPDATE and _DESTROY."""
+_BUFFER_BYTES, _DUMP_BYTES, _MESSAGE_BYTES = 64 << 20, 1 << 16, 4096
+"""The buffer holds some 50,000 events while this process is not scheduled."""
+_EVENTS_PER_READ, _REQUESTS_PER_SEND = 4000, 200
+TOLERANCE_S = 2
+"""Timeouts that differ by no more than this count as equal: the kernel reports whole seconds."""
+_STICKY = wire.SEEN_REPLY | wire.ASSURED
+"""The kernel never clears these bits, so an update without them is a new flow with the same tuple."""
 _TIMEOUTS = Path("/proc/sys/net/netfilter")
 _STATES = ("syn_sent", "syn_recv", "established", "fin_wait", "close_wait", "last_ack", "time_wait", "close")
 
 
-def _opened() -> socket.socket:
-    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
+def _open() -> socket.socket:
+    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, _NETLINK_NETFILTER)
     opened.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
     opened.bind((0, 0))
     return opened
@@ -38,114 +37,182 @@ def _seconds(name: str) -> int:
     return int((_TIMEOUTS / f"nf_conntrack_{name}").read_text())
 
 
+class Events(NamedTuple):
+    """A batch of conntrack events, keeping only each flow's latest. `overrun` means that the kernel dropped events."""
+
+    changed: list[Connection]
+    destroyed: list[Connection]
+    overrun: bool
+
+
 class Table:
-    """The table of this process's network namespace. Raises KernelRefused where the kernel does not answer."""
+    """Reads, writes and monitors this namespace's conntrack table. Raises KernelRefused if a request can't be sent."""
 
     def __init__(self, mask: int = 0) -> None:
-        """`mask`: the bits of marks that name a connection's edge."""
+        """Open the netlink sockets. `mask` selects the conntrack mark bits that identify the edge a flow came from."""
         self._mask = mask
-        self.news, self.listing, self._asking = _opened(), _opened(), _opened()
-        """`news` and `listing` are readable when `changes` and `listed` have something."""
-        for group in (_NEWS_OF_NEW, _NEWS_OF_CHANGE):
+        self.news, self.listing, self._requests = _open(), _open(), _open()
+        """`news` is readable when `events` has something, and `listing` when `listed` has."""
+        for group in _EVENT_GROUPS:
             self.news.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
-        self.news.setblocking(False)
-        self.listing.setblocking(False)
-        self._asking.settimeout(_ANSWER_WITHIN_S)
-        self._own = self._asking.getsockname()[0]
-        states = {(wire.TCP, number): _seconds(f"tcp_timeout_{name}") for number, name in enumerate(_STATES, 1)}
-        states[wire.TCP, 9] = states[wire.TCP, 1]  # SYN_SENT2, of both ends at once
-        streams = {(wire.UDP, 0): _seconds("udp_timeout"), (wire.UDP, wire.ASSURED): _seconds("udp_timeout_stream")}
-        self._lasting_s = states | streams
-        """What the kernel gives an entry at each packet, by protocol and state."""
-        self._unanswered_s = _seconds("tcp_timeout_unacknowledged")
+        self._port_id = self._requests.getsockname()[0]
         self.refused: Counter[str] = Counter()
-        """Entries that the kernel did not take, by its reason."""
+        """Writes that the kernel rejected, by errno name."""
+        self.read_timeouts()
+
+    def read_timeouts(self) -> None:
+        """Read the timeout sysctls again; kube-proxy, for one, changes them when it starts."""
+        tcp = {(wire.TCP, number): _seconds(f"tcp_timeout_{name}") for number, name in enumerate(_STATES, 1)}
+        tcp[wire.TCP, 9] = tcp[wire.TCP, 1]  # SYN_SENT2, a simultaneous open
+        udp = {(wire.UDP, 0): _seconds("udp_timeout"), (wire.UDP, wire.ASSURED): _seconds("udp_timeout_stream")}
+        self._timeouts_s = tcp | udp
+        self._established_s = tcp[wire.TCP, wire.ESTABLISHED]
+        self._unacknowledged_s = min(_seconds("tcp_timeout_unacknowledged"), self._established_s)
+        self.shortest_timeout_s = min(self._unacknowledged_s, *udp.values())
+        """The shortest timeout that packets extend without raising an event."""
+
+    def events(self) -> Events:
+        """Return a bounded batch of queued conntrack events, omitting those caused by this process's own writes."""
+        latest: dict[bytes, bytes] = {}
+        overrun = False
+        try:
+            for _ in range(_EVENTS_PER_READ):
+                data = self.news.recv(_MESSAGE_BYTES)
+                latest[wire.event_key(data)] = data
+        except OSError as error:
+            if not (overrun := error.errno == errno.ENOBUFS) and error.errno != errno.EAGAIN:
+                raise
+        found, stateless = Events([], [], overrun), []
+        for data in latest.values():
+            _, kind, _, _, port_id = wire.HEADER.unpack_from(data)
+            if port_id == self._port_id or (one := wire.event(data)) is None:
+                continue
+            if kind == wire.DELETE:
+                found.destroyed.append(one)
+            elif one.protocol == wire.TCP and not one.state:
+                stateless.append(one)
+            else:
+                found.changed.append(one)
+        found.changed.extend(filter(None, self.get(stateless)))
+        return found
 
     def changes(self) -> tuple[list[Connection], bool]:
-        """Connections that packets made or changed here, each as it is now, and whether news of others got lost."""
-        found: dict[object, Connection] = {}
-        for _ in range(_AT_ONCE):
+        """Read a batch of conntrack events, and return (new or changed entries, whether the kernel dropped events)."""
+        changed, _, overrun = self.events()
+        return changed, overrun
+
+    def discard_events(self) -> None:
+        """Discard queued conntrack events, up to a limit because a busy gateway keeps producing them."""
+        for _ in range(_BUFFER_BYTES // 256):
             try:
-                data = self.news.recv(_DATAGRAM_BYTES)
-            except BlockingIOError:
-                break
+                self.news.recv(1)
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
-                    raise
-                return [*found.values()], True
-            for _kind, asker, one in wire.parse(data):
-                if isinstance(one, Connection) and asker != self._own:
-                    found[one.key] = one
-        return [*found.values()], False
+                    return
 
     def begin_list(self) -> None:
-        """Ask for the whole table; it comes by `listed`."""
+        """Ask the kernel to dump the whole conntrack table; `listed` then returns the entries in batches."""
         self.listing.send(wire.message(wire.GET, wire.DUMP, 0, b""))
 
     def listed(self) -> tuple[Sequence[Connection], bool]:
-        """The next entries of the list, and whether it is complete."""
+        """Return the next entries of the conntrack dump started by `begin_list`, and whether the dump is complete.
+
+        The kernel prepares the following part during this read.
+        """
         found, complete = [], False
-        for kind, _asker, one in wire.parse(self.listing.recv(_DATAGRAM_BYTES)):
+        for kind, _, one in wire.parse(self.listing.recv(_DUMP_BYTES)):
             if isinstance(one, Connection):
                 found.append(one)
             complete = complete or kind in (wire.DONE, wire.ERROR)
         return found, complete
 
     def age_s(self, one: Connection) -> int:
-        """Seconds since the last packet of an entry, COPY if there was none here; by what the kernel gives it then."""
-        full_s = self._lasting_s[one.protocol, one.status & wire.ASSURED if one.protocol != wire.TCP else one.state]
-        if one.state == wire.ESTABLISHED and one.timeout_s <= self._unanswered_s:
-            full_s = self._unanswered_s
+        """Estimate the seconds since a conntrack entry's last packet from its remaining timeout.
+
+        Returns `wire.COPY` if the timeout exceeds this host's sysctl, so that no local packet can have set it.
+        """
+        full_s = self._timeouts_s[one.protocol, one.status & wire.ASSURED if one.protocol != wire.TCP else one.state]
+        if one.state == wire.ESTABLISHED and one.timeout_s <= self._unacknowledged_s:
+            full_s = self._unacknowledged_s
         return full_s - one.timeout_s if one.timeout_s <= full_s else wire.COPY
 
-    def put(self, told: Sequence[tuple[int, Connection]], copied: Callable[[Connection], bool]) -> list[Connection]:
-        """Have these entries, each given with its age, and answer those that were made or changed.
+    def replica_timeout_s(self, age_s: int, one: Connection) -> int:
+        """Return the timeout with which to install a peer's conntrack entry, normally its remaining timeout.
 
-        Of two that differ the one with the later packet counts. `copied`: whether ours had no packet here.
+        Established TCP is capped by this host's sysctl, and gets that full value if it has just carried a packet: the
+        kernel shortens the timeout while data is in flight, and the ACK restores it without an event. If no ACK came,
+        the next table scan corrects the timeout.
         """
-        done, there = [], []
-        for pair, (code, _) in zip(told, self._ask([wire.creating(one) for _, one in told]), strict=True):
-            if self._is(code, errno.EEXIST):
-                there.append(pair)
-            elif code == 0:
-                done.append(pair[1])
-        after: list[bytes] = []
-        for (age_s, one), (_, ours) in zip(there, self._ask([wire.reading(one) for _, one in there]), strict=True):
-            our_age_s = wire.COPY if ours is None or copied(ours) else self.age_s(ours)
-            if age_s == wire.COPY or (age_s != wire.NEWS and age_s + _ABOUT_S >= our_age_s):
+        if one.state != wire.ESTABLISHED:
+            return one.timeout_s
+        if age_s == wire.NEWS or (
+            age_s <= TOLERANCE_S and one.timeout_s <= self._unacknowledged_s < self._established_s
+        ):
+            return self._established_s
+        return min(one.timeout_s, self._established_s)
+
+    def get(self, entries: Sequence[Connection]) -> list[Connection | None]:
+        """Look up each flow by its original tuple, and return the kernel's entries in order, None where absent."""
+        replies = self._send([wire.reading(one) for one in entries])
+        return [reply if isinstance(reply, Connection) else None for reply in replies]
+
+    def missing(self, entries: Sequence[Connection]) -> list[Connection]:
+        """Return the given entries whose original tuple is not in the kernel's conntrack table."""
+        replies = self._send([wire.reading(one) for one in entries])
+        return [one for one, reply in zip(entries, replies, strict=True) if reply == errno.ENOENT]
+
+    def delete(self, entries: Iterable[Connection]) -> None:
+        """Delete these conntrack entries by their original tuple, ignoring any that are already gone."""
+        self._write([wire.deleting(one)[0] for one in entries], errno.ENOENT)
+
+    def put(self, told: Sequence[tuple[int, Connection]], copied: Callable[[Connection], bool]) -> list[Connection]:
+        """Write a peer's (age in seconds, entry) pairs to the conntrack table, and return the entries written.
+
+        An existing entry is replaced only by one with a later packet. `copied` tests whether a local entry is a
+        replica that no packet has used.
+        """
+        codes = self._write([wire.creating(one) for _, one in told], errno.EEXIST)
+        done = [one for (_, one), code in zip(told, codes, strict=True) if code == 0]
+        clashes = [
+            pair for pair, code in zip(told, codes, strict=True) if code == errno.EEXIST and pair[0] != wire.COPY
+        ]
+        updates: list[bytes] = []
+        for (age_s, one), ours in zip(clashes, self.get([one for _, one in clashes]), strict=True):
+            if age_s != wire.NEWS and ours is not None and not copied(ours) and age_s + 1 >= self.age_s(ours):
                 continue
             done.append(one)
-            same = ours is not None and ours.translated == one.translated and not ours.status & _KEPT & ~one.status
-            after += [wire.changing(one, self._mask)] if same else [*wire.deleting(one), wire.creating(one)]
-        for code, _ in self._ask(after):
-            self._is(code, errno.ENOENT)
+            same = ours is not None and ours.translated == one.translated and not ours.status & _STICKY & ~one.status
+            updates += [wire.changing(one, self._mask)] if same else [*wire.deleting(one), wire.creating(one)]
+        self._write(updates, errno.ENOENT)
         return done
 
-    def _is(self, code: int, expected: int) -> bool:
-        """Whether the kernel answered so; other errors are counted."""
-        if code not in (0, expected):
-            self.refused[errno.errorcode.get(code, str(code))] += 1
-        return code == expected
+    def _write(self, requests: Sequence[bytes], harmless: int) -> list[Connection | int | None]:
+        """Send ctnetlink requests and return their results, counting each errno except `harmless` in `refused`."""
+        replies = self._send(requests)
+        for code in replies:
+            if code not in (0, harmless) and isinstance(code, int):
+                self.refused[errno.errorcode.get(code, str(code))] += 1
+        return replies
 
-    def _ask(self, requests: Sequence[bytes]) -> Iterator[tuple[int, Connection | None]]:
-        """The kernel's answer to each request: an errno, 0 if it did it, and what was asked for."""
-        if not requests:
-            return
+    def _send(self, requests: Sequence[bytes]) -> list[Connection | int | None]:
+        """Send ctnetlink requests in batches, and return the result of each: an entry, an errno, or 0 for success.
+
+        The kernel handles requests inside send(), so every reply is queued by the time that it returns.
+        """
+        replies: list[Connection | int | None] = [0] * len(requests)
+        numbered = [wire.numbered(request, index) for index, request in enumerate(requests)]
         try:
-            self._asking.send(b"".join(requests))
-            answered, found = 0, None
-            while answered < len(requests):
-                for kind, _, one in wire.parse(self._asking.recv(_DATAGRAM_BYTES)):
-                    if kind == wire.ERROR and isinstance(one, int):
-                        answered += 1
-                        yield one, found
-                        found = None
-                    elif isinstance(one, Connection):
-                        found = one
+            for first in range(0, len(numbered), _REQUESTS_PER_SEND):
+                self._requests.send(b"".join(numbered[first : first + _REQUESTS_PER_SEND]))
+                with suppress(BlockingIOError):
+                    while data := self._requests.recv(_MESSAGE_BYTES):
+                        for _, _, reply in wire.parse(data):
+                            replies[wire.HEADER.unpack_from(data)[3]] = reply
         except OSError as error:
-            raise KernelRefused(error.errno or errno.ETIMEDOUT, "ask for connections") from error
+            raise KernelRefused(error.errno or 0, "access the conntrack table") from error
+        return replies
 
     def close(self) -> None:
         """Close all sockets."""
-        for each in (self.news, self.listing, self._asking):
+        for each in (self.news, self.listing, self._requests):
             each.close()

@@ -1,1 +1,1 @@
-"""The machine itself: its namespaces, capabilities, kernel parameters, programs and files."""
+"""Host facilities: namespaces, capabilities, sysctls, subprocesses and files."""

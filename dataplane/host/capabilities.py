@@ -1,7 +1,6 @@
-"""Capabilities of the calling thread (capabilities(7)): giving up what is not needed, raising what is for a moment.
+"""Drops and temporarily raises the calling thread's capabilities (capabilities(7)).
 
-Done before any other thread is started, a drop holds for the whole process and for every program that it starts: those
-take what the bounding set leaves.
+A drop made before other threads start applies to the whole process and, through the bounding set, to its children.
 """
 
 import ctypes
@@ -43,7 +42,7 @@ class _Data(ctypes.Structure):
 
 @dataclass(frozen=True, slots=True)
 class Sets:
-    """The three sets as bit masks."""
+    """A thread's capability sets, as bit masks."""
 
     effective: int
     permitted: int
@@ -51,7 +50,7 @@ class Sets:
 
 
 def read() -> Sets:
-    """The calling thread's sets."""
+    """Return the calling thread's capability sets."""
     data = (_Data * 2)()
     _check(_libc.capget(ctypes.byref(_Header(_VERSION_3, 0)), data), "to read capabilities")
     low, high = data
@@ -63,7 +62,7 @@ def read() -> Sets:
 
 
 def write(sets: Sets) -> None:
-    """Replace the calling thread's sets. Raises KernelRefused for what is not permitted to it."""
+    """Replace the calling thread's capability sets. Raises KernelRefused if that is not permitted."""
     data = (_Data * 2)()
     for half, shift in zip(data, (0, 32), strict=True):
         half.effective = sets.effective >> shift & 0xFFFF_FFFF
@@ -73,12 +72,12 @@ def write(sets: Sets) -> None:
 
 
 def drop_all_but(kept: Iterable[Capability], at_hand: Iterable[Capability]) -> None:
-    """Give up for good, for this process and what it starts, every capability that is not in `kept`.
+    """Permanently drop every capability that is not in `kept`, for this process and its children.
 
-    Of those only `at_hand` stay in effect; the others `raised` puts in effect for a moment. What we never had is not
-    gained. Without SETPCAP the bounding set stays: nothing can be gained from it once no_new_privs is set.
+    Only those in `at_hand` stay effective; `raised` enables the others temporarily. No capability is gained. Without
+    SETPCAP the bounding set is unchanged, which is harmless once no_new_privs is set.
     """
-    keep, ready = _mask(kept), _mask(at_hand)
+    keep, effective = _mask(kept), _mask(at_hand)
     now = read()
     _check(_libc.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0), "to clear ambient capabilities")
     if now.effective & 1 << Capability.SETPCAP:
@@ -86,14 +85,14 @@ def drop_all_but(kept: Iterable[Capability], at_hand: Iterable[Capability]) -> N
             if not keep >> number & 1 and _libc.prctl(_PR_CAPBSET_READ, number, 0, 0, 0) == 1:
                 _check(_libc.prctl(_PR_CAPBSET_DROP, number, 0, 0, 0), f"to drop capability {number}")
     permitted = now.permitted & keep
-    write(Sets(permitted & ready, permitted))
+    write(Sets(permitted & effective, permitted))
 
 
 @contextmanager
 def raised(capability: Capability) -> Iterator[None]:
-    """Have it in effect until the block ends, if it is permitted; the block must not await.
+    """Make a capability effective for the duration of the block, which must not await.
 
-    Without it the kernel says what it refuses, in the block.
+    If the capability is not permitted, the block runs without it and gets the kernel's error.
     """
     before, bit = read(), 1 << capability
     if before.effective & bit or not before.permitted & bit:

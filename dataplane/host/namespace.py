@@ -1,4 +1,4 @@
-"""Entering a network namespace for the span of a few calls that don't await.
+"""Temporarily switches the calling thread to another network namespace, for synchronous calls only.
 
 A namespace belongs to a thread, so nothing else of this event loop may run in between: this is a plain context manager
 on purpose, and its body must not await. Sockets opened and processes started inside stay in that namespace.
@@ -7,7 +7,7 @@ on purpose, and its body must not await. Sockets opened and processes started in
 import ctypes
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from dataplane.errors import KernelRefused
@@ -16,40 +16,40 @@ from dataplane.host.capabilities import Capability, raised
 NETNS_DIR = Path("/run/netns")
 """Where iproute2 keeps the names of namespaces."""
 
+_CURRENT = "/proc/thread-self/ns/net"  # other threads may be in other namespaces
 _CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def namespace_path(namespace: str) -> Path:
-    """The file of a namespace given by name or by path."""
+    """Return the path of a network namespace: /run/netns/NAME for a name, or the argument itself if it is a path."""
     return Path(namespace) if "/" in namespace else NETNS_DIR / namespace
 
 
 @contextmanager
 def entered(namespace: str | None) -> Iterator[None]:
-    """Be in that network namespace (name or path; None: stay) until the block ends.
+    """Run the block in a network namespace, given by name or path. None keeps the current one.
 
-    Raises KernelRefused when it does not exist or may not be entered.
+    Raises KernelRefused if it does not exist or may not be entered.
     """
     if namespace is None:
         yield
         return
-    # The thread's own entry, not the process's: another thread may be elsewhere.
-    home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+    original = os.open(_CURRENT, os.O_RDONLY | os.O_CLOEXEC)
     try:
         with opened(namespace) as target:
             _setns(target, namespace)
         try:
             yield
         finally:
-            _setns(home, "the namespace we came from")
+            _setns(original, "the original namespace")
     finally:
-        os.close(home)
+        os.close(original)
 
 
 @contextmanager
 def opened(namespace: str) -> Iterator[int]:
-    """A descriptor of that namespace. Raises KernelRefused when it does not exist; it is never made."""
+    """Yield a file descriptor of an existing namespace. Raises KernelRefused if there is none."""
     try:
         descriptor = os.open(namespace_path(namespace), os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
@@ -58,6 +58,17 @@ def opened(namespace: str) -> Iterator[int]:
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+@contextmanager
+def unnamed() -> Iterator[int]:
+    """Yield a file descriptor of a new namespace, which ends with its last user. Raises KernelRefused."""
+    with ExitStack() as stack:
+        with entered(_CURRENT), raised(Capability.SYS_ADMIN):
+            if _libc.unshare(_CLONE_NEWNET) != 0:
+                raise KernelRefused(ctypes.get_errno(), "to create a network namespace")
+            descriptor = stack.enter_context(opened(_CURRENT))
+        yield descriptor
 
 
 def _setns(descriptor: int, what: str) -> None:

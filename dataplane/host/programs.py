@@ -1,16 +1,30 @@
-"""Starting the few programs that this package may start: argument lists, no shell, absolute paths, a deadline."""
+"""Runs allow-listed programs by absolute path, with a timeout and without a shell."""
 
 import asyncio
 import os
+import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from types import ModuleType
 from typing import Literal
 
 from dataplane.errors import KernelRefused, KernelTimeout, ProgramMissing
-from dataplane.host.aside import aside
+from dataplane.host.loop_thread import aside
 
-Program = Literal["nft", "ip", "wireguard-go", "journalctl", "systemctl"]
+Program = Literal[
+    "nft",
+    "ip",
+    "wireguard-go",
+    "journalctl",
+    "systemctl",
+    "systemd-sysusers",
+    "etcd",
+    "ufw",
+    "firewall-cmd",
+    "iptables",
+    "ip6tables",
+]
 
 PACKAGES: dict[Program, str] = {
     "nft": "nftables",
@@ -18,14 +32,21 @@ PACKAGES: dict[Program, str] = {
     "wireguard-go": "wireguard-go",
     "journalctl": "systemd",
     "systemctl": "systemd",
+    # Only setup commands start these, never a daemon.
+    "systemd-sysusers": "systemd",
+    "etcd": "etcd-server",
+    "ufw": "ufw",
+    "firewall-cmd": "firewalld",
+    "iptables": "iptables",
+    "ip6tables": "iptables",
 }
-"""Everything that may be started, and the Debian package that brings it."""
+"""The allowed programs and the Debian packages that provide them."""
 
 FOLDERS = ("/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin")
-"""Where programs are looked for: PATH is not asked, since a daemon with our rights must not follow it."""
+"""The search path for programs. A privileged daemon must not trust PATH."""
 
 _UMASK = 0o022
-"""Not the daemons' own: what `ip netns add` makes below /run is not only ours, and holds no secret."""
+"""Looser than the daemons' umask: what `ip netns add` creates under /run is shared and holds no secret."""
 
 _ENVIRONMENT = {"PATH": ":".join(FOLDERS), "LC_ALL": "C"}
 
@@ -49,10 +70,10 @@ def _command(program: Program, arguments: Sequence[str], namespace: str | None) 
 async def run(
     program: Program, *arguments: str, stdin: str = "", namespace: str | None = None, deadline_s: float = 5.0
 ) -> str:
-    """Run to the end and return its standard output.
+    """Run a program and return its standard output.
 
-    Raises KernelRefused with the program's own words when it exits with an error, KernelTimeout (and kills it) when it
-    does not end in time, ProgramMissing when it is not installed.
+    Raises KernelRefused with its standard error if it fails, KernelTimeout after killing it at the deadline, and
+    ProgramMissing if it is not installed.
     """
     what = " ".join([program, *arguments])
     return await aside(_run(_command(program, arguments, namespace), what, stdin.encode(), deadline_s))
@@ -69,7 +90,7 @@ async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float) -
     )
     try:
         async with asyncio.timeout(deadline_s):
-            output, complaint = await process.communicate(stdin)
+            output, error_output = await process.communicate(stdin)
     except TimeoutError as error:
         raise KernelTimeout(what, deadline_s) from error
     finally:
@@ -77,33 +98,44 @@ async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float) -
             process.kill()
             await process.wait()
     if process.returncode != 0:
-        raise KernelRefused(0, what, complaint.decode(errors="replace").strip() or f"exit {process.returncode}")
+        raise KernelRefused(0, what, error_output.decode(errors="replace").strip() or f"exit {process.returncode}")
     return output.decode()
 
 
-async def start_detached(program: Program, *arguments: str, namespace: str | None = None, deadline_s: float) -> None:
-    """Start a program that puts itself in the background and outlives us; returns when it says it is ready.
+async def start_child(program: Program, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
+    """Start a program that shares this process's output. The caller must end it. Raises ProgramMissing."""
+    return await asyncio.create_subprocess_exec(path_of(program), stdin=asyncio.subprocess.DEVNULL, env=environment)
 
-    It gets no descriptor of ours: a daemon that keeps its parent's pipes open hangs whoever reads them.
+
+async def start_detached(program: Program, *arguments: str, namespace: str | None = None, deadline_s: float) -> None:
+    """Start a program that daemonises and outlives this process. Returns when its foreground process exits.
+
+    It inherits no descriptors: a daemon that kept our pipes open would hang their reader.
     """
     what = " ".join([program, *arguments])
     await aside(_start_detached(_command(program, arguments, namespace), what, deadline_s))
 
 
 async def start_module_detached(module: str, *arguments: str, deadline_s: float) -> None:
-    """Start a module of ours as `start_detached` starts a program. It closes its standard error once it is ready."""
+    """Like `start_detached`, for one of our Python modules. The module signals readiness by closing stderr."""
     command = [sys.executable, "-I", "-m", module, *arguments]
     await aside(_start_detached(command, " ".join([module, *arguments]), deadline_s, asyncio.subprocess.PIPE))
 
 
+def start_script(script: ModuleType, *arguments: str, stdout: int) -> subprocess.Popen[bytes]:
+    """Run one of our standard-library-only modules as a child process. Its stdin is a pipe that closes when we exit."""
+    command = [sys.executable, "-I", "-S", str(script.__file__), *arguments]
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout, env=_ENVIRONMENT)
+
+
 def go_to_background() -> None:
-    """End what `start_module_detached` waits for, and go on without any descriptor of whoever started us."""
+    """Daemonise: fork, start a session and detach the standard streams. This lets `start_module_detached` return."""
     if os.fork():
         os._exit(0)
     os.setsid()
-    nothing = os.open(os.devnull, os.O_RDWR)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for descriptor in range(3):
-        os.dup2(nothing, descriptor)
+        os.dup2(devnull, descriptor)
 
 
 async def _start_detached(
@@ -122,11 +154,11 @@ async def _start_detached(
     )
     try:
         async with asyncio.timeout(deadline_s):
-            _, complaint = await process.communicate()
+            _, error_output = await process.communicate()
     except TimeoutError as error:
         process.kill()
         await process.wait()
         raise KernelTimeout(what, deadline_s) from error
     if process.returncode != 0:
-        said = (complaint or b"").decode(errors="replace").strip()
-        raise KernelRefused(0, what, said or f"exit {process.returncode}")
+        message = (error_output or b"").decode(errors="replace").strip()
+        raise KernelRefused(0, what, message or f"exit {process.returncode}")

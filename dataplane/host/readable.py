@@ -1,4 +1,4 @@
-"""Being called when a socket has something to read."""
+"""Read-readiness callbacks for sockets that keep working after a socket error."""
 
 import asyncio
 import select
@@ -8,14 +8,17 @@ from dataplane.errors import KernelRefused
 
 
 class Readable:
-    """`on_readable` is called from the event loop for as long as there is something to read, or an error to fetch.
+    """Calls `on_readable` from the event loop while a socket has data or a pending error.
 
-    The loop watches an epoll instance with the socket in it, not the socket: of one that has an error, as a netlink
-    socket after an overrun has, uvloop would never tell again (docs/decisions/0028).
+    The loop watches an epoll instance that contains the socket. uvloop would stop watching the socket itself after an
+    error, such as a netlink overrun (docs/decisions/0028).
     """
 
     def __init__(self, descriptor: int, on_readable: Callable[[], None]) -> None:
-        """Raises KernelRefused, as where no descriptor is left for it: who opened the socket then closes it."""
+        """Start watching the socket `descriptor`.
+
+        Raises KernelRefused, for example when out of descriptors. The caller must then close the socket.
+        """
         try:
             self._epoll = select.epoll()
             self._epoll.register(descriptor, select.EPOLLIN)
@@ -24,6 +27,6 @@ class Readable:
         asyncio.get_running_loop().add_reader(self._epoll.fileno(), on_readable)
 
     def close(self) -> None:
-        """Stop listening; to be done before the socket is closed."""
+        """Stop watching. Call this before closing the socket."""
         asyncio.get_running_loop().remove_reader(self._epoll.fileno())
         self._epoll.close()

@@ -1,4 +1,4 @@
-"""Filters that the kernel runs on what a socket would get: the rest costs nothing (socket(7), linux/filter.h)."""
+"""Classic BPF socket filters, which discard unwanted packets in the kernel (socket(7), linux/filter.h)."""
 
 import ctypes
 import socket
@@ -6,19 +6,19 @@ import struct
 from collections.abc import Sequence
 
 LOAD_1, LOAD_2, LOAD_4, IS, HAS, RETURN = 0x30, 0x28, 0x20, 0x15, 0x45, 0x06
-"""Operations: load so many bytes, compare with a value or its bits, end. Numbers are read in the network's order."""
+"""Opcodes: load 1, 2 or 4 bytes in network order, jump if equal, jump if any bit is set, return."""
 ALL, NOTHING = 0xFFFFFFFF, 0
-"""What a filter returns: how much of the packet passes."""
+"""Filter return values: the number of bytes of the packet to accept."""
 NETWORK_HEADER = 0xFFF00000
-"""Added to an offset it counts from the IP header, wherever the socket's own view begins (``SKF_NET_OFF``)."""
+"""Add this to an offset to make it relative to the IP header (``SKF_NET_OFF``)."""
 
 _SO_ATTACH_FILTER = 26
 
 Step = tuple[int, int, int, int]
-"""(operation, steps to skip if so, steps to skip if not, value or offset)"""
+"""A BPF instruction: (opcode, jump if true, jump if false, value or offset)."""
 
 
 def attach(sock: socket.socket, steps: Sequence[Step]) -> None:
-    """Put the filter in force for whatever arrives from now on. Raises OSError."""
+    """Attach a filter, which applies to packets that arrive from now on. Raises OSError."""
     program = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in steps))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(steps), ctypes.addressof(program)))

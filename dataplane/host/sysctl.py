@@ -1,6 +1,6 @@
-"""Kernel parameters by their files in /proc/sys, with the old values remembered for the day of removal.
+"""Reads and writes sysctls through /proc/sys, saving the original values for cleanup.
 
-Network parameters are those of the namespace that the calling thread is in.
+Network sysctls belong to the calling thread's namespace.
 """
 
 import json
@@ -8,22 +8,23 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from dataplane.errors import DataplaneError, KernelRefused
-from dataplane.host import wholefile
+from dataplane.host import atomic_file
 from dataplane.host.namespace import entered
 
 _PROC_SYS = Path("/proc/sys")
 IPV6_FORWARDING = "net.ipv6.conf.all.forwarding"
 IPVS_REROUTE = "net.ipv4.vs.snat_reroute"
-"""Whether IPVS looks for the way anew after it gave an answer its address; there once the module ip_vs is loaded."""
+"""Whether IPVS reroutes a reply after rewriting its source. Exists only while the ip_vs module is loaded."""
 
 
 class SysctlStoreError(DataplaneError):
-    """The file with the old values can't be read or written; the text names it."""
+    """The file of original sysctl values cannot be read or written."""
 
 
 def path_of(name: str) -> Path:
-    """The file of a dotted name; ``/`` inside a part stands for a dot (sysctl(8): ``net.ipv4.conf.eth0/1.rp_filter``).
+    """Return the /proc/sys path of a dotted sysctl name.
 
+    As in sysctl(8), ``/`` inside a part stands for a dot: ``net.ipv4.conf.eth0/1.rp_filter``.
     Raises ValueError when the name would leave /proc/sys.
     """
     parts = [part.replace("/", ".") for part in name.split(".")]
@@ -33,14 +34,14 @@ def path_of(name: str) -> Path:
 
 
 class Sysctls:
-    """Reads and writes; with a store, each value is remembered before it is changed for the first time."""
+    """The sysctls of one namespace. With a `store`, each original value is saved before its first change."""
 
     def __init__(self, namespace: str | None = None, store: "SysctlStore | None" = None) -> None:
         self._namespace = namespace
         self._store = store
 
     def read(self, names: Iterable[str]) -> dict[str, str]:
-        """The values, with runs of white space as one space; a parameter that does not exist is left out."""
+        """Return the values of these sysctls by name, with whitespace collapsed. Nonexistent ones are omitted."""
         found: dict[str, str] = {}
         with entered(self._namespace):
             for name in names:
@@ -53,36 +54,39 @@ class Sysctls:
         return found
 
     def write(self, name: str, value: str) -> bool:
-        """Set it unless it has the value already; whether it had to be changed. Raises KernelRefused.
+        """Set a sysctl and return whether it changed. Raises KernelRefused.
 
-        A machine that forwards IPv6 no longer listens to router advertisements where accept_ra is 1, and loses the
-        default route that it learnt from one. So before forwarding is switched on, accept_ra becomes 2 on the
-        interfaces that were listening (ip-sysctl.rst); later ones are left alone.
+        With IPv6 forwarding on, accept_ra = 1 ignores router advertisements, and the host loses its learned default
+        route. So accept_ra is first raised from 1 to 2 on the existing interfaces (ip-sysctl.rst). Interfaces created
+        later are left alone.
         """
         before = self.read([name]).get(name)
         if before == value:
             return False
         if (name, value) == (IPV6_FORWARDING, "1"):
-            for listening in self._listening():
-                self.write(listening, "2")
+            for accept_ra in self._accept_ra_sysctls():
+                self.write(accept_ra, "2")
         if self._store is not None and before is not None:
             self._store.remember({name: before})
         self._write(name, value)
         return True
 
     def remember(self, wanted: Mapping[str, str]) -> None:
-        """Keep what `write` would change of these, so that it waits for no disk later. Raises as that does."""
+        """Save the current values of the sysctls that `wanted` would change, so that writing them needs no fsync.
+
+        Raises as `write` does.
+        """
         if self._store is not None:
             present = self.read(wanted)
             changing = {name: value for name, value in present.items() if value != wanted[name]}
             if changing.get(IPV6_FORWARDING) == "0":
-                changing |= dict.fromkeys(self._listening(), "1")
+                changing |= dict.fromkeys(self._accept_ra_sysctls(), "1")
             self._store.remember(changing)
 
     def restore(self) -> dict[str, str]:
-        """Give every remembered parameter its old value and forget it; what was restored.
+        """Restore and return the saved original values, then clear the store.
 
-        A parameter that no longer exists (its interface is gone) has nothing to be restored.
+        Sysctls of interfaces that no longer exist are skipped.
         """
         if self._store is None:
             return {}
@@ -94,8 +98,14 @@ class Sysctls:
         self._store.clear()
         return restored
 
-    def _listening(self) -> list[str]:
-        """The accept_ra of each interface that listens to router advertisements as long as nothing is forwarded."""
+    def release(self, name: str) -> None:
+        """Restore and forget the saved original value of one sysctl, if there is one."""
+        if self._store is not None and (value := self._store.values().get(name)) is not None:
+            self._write(name, value)
+            self._store.forget(name)
+
+    def _accept_ra_sysctls(self) -> list[str]:
+        """Return the names of the per-interface accept_ra sysctls whose value is 1."""
         with entered(self._namespace):
             found = sorted(path.name for path in (_PROC_SYS / "net/ipv6/conf").glob("*"))
         names = [f"net.ipv6.conf.{device.replace('.', '/')}.accept_ra" for device in found]
@@ -111,13 +121,13 @@ class Sysctls:
 
 
 class SysctlStore:
-    """The values that parameters had before we changed them: JSON, on disk before the change is made."""
+    """A JSON file with the original values of the sysctls that we changed, written before each change."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def values(self) -> dict[str, str]:
-        """Name to old value. Raises SysctlStoreError when the file is damaged."""
+        """Return the original values by name. Raises SysctlStoreError if the file is damaged."""
         try:
             content = json.loads(self._path.read_text())
         except FileNotFoundError:
@@ -129,21 +139,28 @@ class SysctlStore:
         return content
 
     def remember(self, values: Mapping[str, str]) -> None:
-        """Keep the first value of each only: a second change starts from our own."""
+        """Add original sysctl values to the JSON file.
+
+        Existing entries stay, since a later value would be one that bgplb set.
+        """
         known = self.values()
         if not values.keys() <= known.keys():
             self._save({**values, **known})
 
+    def forget(self, name: str) -> None:
+        """Remove one original value from the JSON file."""
+        self._save({key: value for key, value in self.values().items() if key != name})
+
     def clear(self) -> None:
-        """Forget all."""
+        """Delete the file of saved original sysctl values."""
         self._path.unlink(missing_ok=True)
 
     def _save(self, values: Mapping[str, str]) -> None:
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            wholefile.write(self._path, json.dumps(values, sort_keys=True, indent=1).encode())
+            atomic_file.write(self._path, json.dumps(values, sort_keys=True, indent=1).encode())
         except OSError as error:
             raise SysctlStoreError(f"{self._path} can't be written ({error}): the old values would be lost") from error
 
     def _unreadable(self, why: str) -> SysctlStoreError:
-        return SysctlStoreError(f"{self._path} can't be read ({why}): remove it to give up the old values")
+        return SysctlStoreError(f"{self._path} can't be read ({why}): remove it to discard the old values")

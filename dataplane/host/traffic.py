@@ -1,11 +1,22 @@
-"""Counts of interfaces, as the kernel keeps them: no rule is needed for each tenant."""
+"""Reads the kernel's interface counters, which measure tenant traffic without an nft rule per tenant."""
 
+import socket
+import struct
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from dataplane.errors import KernelRefused
+from dataplane.host.namespace import entered
+
 _FILE = Path("/proc/self/net/dev")
-"""Of this process's network namespace, wherever /sys is from."""
+"""Unlike /sys, this file always reflects the process's own network namespace."""
+
+_RTM_NEWSTATS, _RTM_GETSTATS, _NLM_F_REQUEST, _FILTER_LINK_64 = 92, 94, 1, 1
+_REQUEST = struct.Struct("=IHH8x4xII")
+"""nlmsghdr and if_stats_msg (linux/if_link.h)."""
+_REPLY = struct.Struct("=4xH10x12x4x4Q")
+"""The message type, and the start of rtnl_link_stats64: packets received and sent, bytes received and sent."""
 
 
 class Traffic(NamedTuple):
@@ -18,7 +29,7 @@ class Traffic(NamedTuple):
 
 
 def traffic(interfaces: Iterable[str]) -> dict[str, Traffic]:
-    """Counts of those that exist."""
+    """Return the counters of the named interfaces, omitting those that do not exist."""
     wanted, found = frozenset(interfaces), {}
     for line in _FILE.read_text().splitlines() if wanted else ():
         name, colon, counts = line.partition(":")
@@ -26,3 +37,35 @@ def traffic(interfaces: Iterable[str]) -> dict[str, Traffic]:
             numbers = [int(each) for each in counts.split()]
             found[name.strip()] = Traffic(numbers[0], numbers[1], numbers[8], numbers[9])
     return found
+
+
+class Counters:
+    """Reads one interface's counters by netlink: cheap enough for every probe, however many interfaces the host has."""
+
+    def __init__(self, device: str, namespace: str | None = None) -> None:
+        self._device, self._namespace = device, namespace
+        self._socket: socket.socket | None = None
+        self._request = b""
+
+    def read(self) -> Traffic | None:
+        """Return the interface's current byte and packet counters, or None if it does not exist."""
+        try:
+            if self._socket is None:
+                with entered(self._namespace):
+                    index = socket.if_nametoindex(self._device)
+                    self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
+                self._request = _REQUEST.pack(_REQUEST.size, _RTM_GETSTATS, _NLM_F_REQUEST, index, _FILTER_LINK_64)
+            self._socket.send(self._request)  # the kernel replies within this call
+            kind, received, sent, received_bytes, sent_bytes = _REPLY.unpack_from(self._socket.recv(512))
+            if kind == _RTM_NEWSTATS:
+                return Traffic(received_bytes, received, sent_bytes, sent)
+        except (OSError, KernelRefused, struct.error):
+            pass
+        self.close()  # a recreated interface has another index
+        return None
+
+    def close(self) -> None:
+        """Close the socket; the next read opens another."""
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None

@@ -1,1 +1,1 @@
-"""The nftables table inet bgplb, and rules of others that stand in its way."""
+"""bgplb's nftables tables, and the analysis of foreign rules that interfere with them."""

@@ -1,8 +1,10 @@
-"""Rules for tenants that leave through a gateway, as parts of the table ``inet bgplb``: pure, no IO.
+"""The egress chains of the table ``inet bgplb``. No I/O.
 
-On a compute node each tenant's network has a zone of connection tracking, so that tenants with equal addresses do not
-meet, and its packets get an inner address, its own in the whole fabric. A gateway gives those the public address.
-``egress_last`` drops what would leave untranslated, whatever the reason; it is the only net below all others.
+On a compute node each attachment has its own conntrack zone, so tenants' addresses may overlap, and is translated to an
+inner address that is unique in the fabric. A gateway translates inner addresses to the public one. ``egress_last`` is
+the safety net: it drops whatever would leave untranslated.
+
+An attachment is a tenant network's connection to a compute node.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,7 +15,7 @@ from typing import Any
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 
 PORTS = (1024, 65535)
-"""Both the owner and whoever takes over use all of them: they know the same connections."""
+"""The SNAT port range. All gateways use the whole range, because conntrack sync gives them the same connections."""
 _RAW, _FILTER, _SRCNAT, _LAST = -300, 0, 100, 300
 _WITH_PORTS = {4: ["icmp", "tcp", "udp"], 6: ["tcp", "udp", "ipv6-icmp"]}
 _IP = {4: "ip", 6: "ip6"}
@@ -30,7 +32,7 @@ def _version(text: str) -> int:
 
 @dataclass(frozen=True)
 class Exit:
-    """One family of a NetworkGateway: what comes from the block `inner` leaves with `address`."""
+    """An SNAT mapping for tenants' outbound traffic: sources in the prefix `inner` become the public `address`."""
 
     inner: str
     address: str
@@ -38,9 +40,10 @@ class Exit:
 
 @dataclass(frozen=True)
 class GatewayEgressRules:
-    """Needs of a gateway. `fabric`: its interface there; `out`: its tunnels; `segments`: all segments' prefix.
+    """A gateway's egress rules.
 
-    `closed`: prefixes of both families that tenants don't reach through it.
+    `fabric` is its fabric interface, `out` its tunnels, `segments` the prefix of all SIDs, and `closed` the
+    destinations that tenants must not reach.
     """
 
     fabric: str
@@ -50,7 +53,7 @@ class GatewayEgressRules:
     closed: tuple[str, ...] = ()
 
     def ruleset(self) -> str:
-        """The chains and their rules, as a whole table."""
+        """Render the gateway's egress SNAT and filter chains as normalised nftables JSON."""
         return ruleset_of(
             [
                 chain("egress_first", "filter", "prerouting", _RAW),
@@ -62,14 +65,14 @@ class GatewayEgressRules:
             [
                 *rules("egress_first", [untracked(self.segments), *self._intruders()]),
                 *rules("egress_input", [[*self._entering(e), _COUNT, _DROP] for e in self.exits]),
-                *rules("egress_pass", self._strays()),
+                *rules("egress_pass", self._forbidden()),
                 *rules("egress_translate", [rule for out in self.out for rule in self._translations(out)]),
                 *rules("egress_last", [rule for out in self.out for rule in self._leaks(out)]),
             ],
         )
 
     def _intruders(self) -> list[list[Json]]:
-        """Packets from outside to an inner address, which nobody may send."""
+        """Build rules that drop packets arriving from the tunnels for a tenant's fabric-internal address."""
         return [
             [is_(meta("iifname"), out), is_(_address("daddr", _version(e.inner)), prefix_of(e.inner)), _COUNT, _DROP]
             for out in self.out
@@ -77,11 +80,11 @@ class GatewayEgressRules:
         ]
 
     def _entering(self, e: Exit) -> list[Json]:
-        """Packets of tenants, as they come out of the fabric."""
+        """Build the matches for decapsulated tenant packets: from the fabric interface, with a source in `e.inner`."""
         return [is_(meta("iifname"), self.fabric), is_(_address("saddr", _version(e.inner)), prefix_of(e.inner))]
 
-    def _strays(self) -> list[list[Json]]:
-        """Tenants' packets go out: not back into the fabric to another tenant, and not to networks of the operator."""
+    def _forbidden(self) -> list[list[Json]]:
+        """Build rules that drop tenant packets bound for the fabric, an SRv6 SID or a prefix in `closed`."""
         found = []
         for e in self.exits:
             version = _version(e.inner)
@@ -113,8 +116,10 @@ class GatewayEgressRules:
 
 @dataclass(frozen=True)
 class ComputeEgressRules:
-    """Needs of a compute node. `device`: what packets leave by into the fabric; `zones`: tenants' interfaces with their
-    zones; `inner`: by zone the inner address, for each family that has a way out.
+    """A compute node's egress rules.
+
+    `device` is the interface of the tenants' default routes. `zones` maps tenant interfaces to conntrack zones, and
+    `inner` maps zones to their inner addresses.
     """
 
     device: str
@@ -123,13 +128,13 @@ class ComputeEgressRules:
     inner: Mapping[int, Sequence[str]]
 
     def ruleset(self) -> str:
-        """The chains and their rules, as a whole table."""
+        """Render the compute node's egress conntrack zone, SNAT and filter rules as normalised nftables JSON."""
         zoned = {"ct": {"key": "zone", "dir": "original"}}
         of_interface = [[name, zone] for name, zone in sorted(self.zones.items())]
         setting = [{"mangle": {"key": zoned, "value": _mapped(meta("iifname"), of_interface)}}] if self.zones else []
         translations: list[list[Json]] = []
         leaks: list[list[Json]] = []
-        # A tenant that writes a segment itself would be let into another tenant's network.
+        # A tenant that sends to a SID itself could reach another tenant's network.
         forged = [
             [is_(meta("iifname"), name), is_(_address("daddr", 6), prefix_of(self.segments)), _COUNT, _DROP]
             for name in sorted(self.zones)
@@ -160,12 +165,12 @@ class ComputeEgressRules:
 
 
 def untracked(segments: str) -> list[Json]:
-    """Outer packets: their content is tracked, and must not be twice."""
+    """Build an nft rule that exempts outer SRv6 packets from conntrack; the encapsulated packets are still tracked."""
     return [is_(_address("daddr", 6), prefix_of(segments)), {"notrack": None}]
 
 
 def _any(addresses: Sequence[str]) -> Any:
-    """One of these, as a comparison has it; in the order in which the kernel lists them."""
+    """Build the nft operand that matches any of these IP addresses, sorted as the kernel lists them."""
     ordered = [str(address) for address in sorted({ip_address(text) for text in addresses}, key=int)]
     return ordered[0] if len(ordered) == 1 else {"set": ordered}
 

@@ -1,30 +1,32 @@
-"""Foreign nftables rules that would lead our gateway's requests astray: found in nft's own listing. Pure.
+"""Finds foreign nftables rules that interfere with a gateway's marks, by analysing nft's JSON listing. No I/O.
 
-A gateway marks the connections that come in through an edge's tunnel and copies that mark to *answers*. A rule of
-somebody else, often left over from an older set-up, that copies connection marks to every packet gives the request the
-mark too, and the rule on the mark sends it back into the tunnel. One that puts our mark on connections of its own sends
-their answers there.
+A gateway marks connections from an edge's tunnel and copies the mark to *replies* only. A foreign rule that copies
+connection marks to every packet, often left from an older setup, sends requests back into the tunnel. One that sets our
+mark on other connections diverts their replies into it.
 
-What it says is on the safe side where a rule can't be seen through: of one that iptables wrote, nft tells the names of
-matches and targets but not their arguments.
+For iptables rules, the JSON has the names of matches and targets but not their arguments. Such a rule is only a
+suspect; the probes show whether it does harm.
 """
 
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import reduce
+from operator import and_, or_
 from typing import Any
 
 from dataplane.nft.rules import FAMILY, TABLE
 
 _ALL_BITS = 0xFFFFFFFF
 _CT_MARK, _META_MARK = {"ct": {"key": "mark"}}, {"meta": {"key": "mark"}}
+_CONNMARK = "is an iptables -j CONNMARK rule that applies to requests as well as replies"
 
 Json = dict[str, Any]
 
 
 @dataclass(frozen=True, order=True)
 class ForeignRule:
-    """A rule that is not ours and that is in our way. `does`: what, as the end of a sentence about the rule."""
+    """Another program's nft rule that conflicts with bgplb's fwmarks. `does` describes its effect, for messages."""
 
     family: str
     table: str
@@ -33,14 +35,19 @@ class ForeignRule:
     does: str
 
     @property
+    def certain(self) -> bool:
+        """Whether the rule provably affects our mark bits, unlike an iptables rule whose arguments are unknown."""
+        return self.does != _CONNMARK
+
+    @property
     def removal(self) -> str:
-        """The command that takes it away."""
+        """The nft command that deletes the rule."""
         return f"nft delete rule {self.family} {self.table} {self.chain} handle {self.handle}"
 
 
 @dataclass(frozen=True)
 class Ours:
-    """Marks and tunnels that others must leave alone: our marks, each within `mask`, and the tunnels of requests."""
+    """bgplb's connection marks, their mask and its tunnel interfaces, for finding conflicts with other nft rules."""
 
     marks: frozenset[int]
     mask: int
@@ -48,21 +55,20 @@ class Ours:
 
 
 def rules_in_the_way(listing: str, ours: Ours) -> tuple[ForeignRule, ...]:
-    """Rules in ``nft -j list ruleset`` that are in the way of `ours`, in order.
+    """Return the rules in ``nft -j list ruleset`` that conflict with `ours`, sorted.
 
-    Looked at are chains of the prerouting hook and, since any of them may be jumped to, chains without a hook of a
-    table that has one. Our own table is left out.
+    It checks foreign prerouting chains, and all regular chains in their tables, since any may be a jump target.
     """
     if "CONNMARK" not in listing and '"ct"' not in listing:
-        return ()  # a large rule set of somebody else is not worth parsing then
+        return ()  # skip parsing a ruleset that may be large
     objects = json.loads(listing)["nftables"]
     entered = _entered_chains([item["chain"] for item in objects if "chain" in item])
     found = []
     for rule in (item["rule"] for item in objects if "rule" in item):
         if (rule["family"], rule["table"], rule["chain"]) in entered:
-            does = _does(rule["expr"], ours)
-            if does:
-                found.append(ForeignRule(rule["family"], rule["table"], rule["chain"], rule["handle"], does))
+            conflict = _conflict(rule["expr"], ours)
+            if conflict:
+                found.append(ForeignRule(rule["family"], rule["table"], rule["chain"], rule["handle"], conflict))
     return tuple(sorted(found))
 
 
@@ -75,27 +81,27 @@ def _entered_chains(chains: list[Json]) -> set[tuple[str, str, str]]:
     }
 
 
-def _does(expressions: list[Json], ours: Ours) -> str:
-    """The rule's effect that is in our way, or nothing."""
+def _conflict(expressions: list[Json], ours: Ours) -> str:
+    """Return how another program's nft rule conflicts with bgplb's connection marks, or "" if it does not."""
     matches = [e["match"] for e in expressions if "match" in e]
-    if not _meets_tunnels(matches, ours.devices):
+    if not _matches_tunnels(matches, ours.devices):
         return ""
     extensions = {e["xt"].get("name") for e in expressions if isinstance(e.get("xt"), dict)}
     if "CONNMARK" in extensions and "conntrack" not in extensions:
-        return "was made by iptables with -j CONNMARK, for requests as well as for answers"
-    if _answers_only(matches):
+        return _CONNMARK
+    if _replies_only(matches):
         return ""
     for change in (e["mangle"] for e in expressions if "mangle" in e):
-        copies = change["key"] == _META_MARK and _flow(change["value"]) & ours.mask
-        if copies and any(_lets_pass(matches, mark, ours.mask) for mark in ours.marks):
+        copies = change["key"] == _META_MARK and _copied_bits(change["value"]) & ours.mask
+        if copies and any(_matches_mark(matches, mark, ours.mask) for mark in ours.marks):
             return "copies the connection mark to requests too"
         if change["key"] == _CT_MARK and _constant(change["value"]) & ours.mask in ours.marks:
-            return "gives connections a mark that is ours"
+            return "sets a connection mark that bgplb uses"
     return ""
 
 
-def _meets_tunnels(matches: list[Json], devices: frozenset[str]) -> bool:
-    """Whether packets that come in through one of the tunnels can pass these matches on the interface's name."""
+def _matches_tunnels(matches: list[Json], devices: frozenset[str]) -> bool:
+    """Whether a packet from one of the tunnels can satisfy the rule's input interface matches."""
     for match in matches:
         if match["left"] in ({"meta": {"key": "iifname"}}, {"meta": {"key": "iif"}}):
             names = list(_names(match["right"]))
@@ -110,20 +116,20 @@ def _names(right: object) -> Iterator[str]:
         yield str(name)
 
 
-def _answers_only(matches: list[Json]) -> bool:
+def _replies_only(matches: list[Json]) -> bool:
     direction = {"ct": {"key": "direction"}}
     return any(
         m["left"] == direction and (m["op"], m["right"]) in (("==", "reply"), ("!=", "original")) for m in matches
     )
 
 
-def _lets_pass(matches: list[Json], mark: int, mask: int) -> bool:
-    """Whether a connection with this mark under the mask, and any other bits, can pass the matches on its mark."""
+def _matches_mark(matches: list[Json], mark: int, mask: int) -> bool:
+    """Whether a connection with this mark can satisfy the rule's ct mark matches, ignoring bits outside `mask`."""
     for match in matches:
         left, right, bits = match["left"], match["right"], _ALL_BITS
-        if isinstance(left, dict) and "&" in left:
+        if isinstance(left, dict) and len(left.get("&", ())) == 2:
             left, bits = left["&"]
-        elif isinstance(right, dict) and "prefix" in right:  # how nft says `and 0xff000000 ==`: leading bits
+        elif isinstance(right, dict) and "prefix" in right:  # nft lists `and 0xff000000 ==` as a prefix match
             right, length = right["prefix"]["addr"], right["prefix"]["len"]
             bits = _ALL_BITS & ~(_ALL_BITS >> length)
         known = left == _CT_MARK and match["op"] == "==" and isinstance(right, int) and isinstance(bits, int)
@@ -132,25 +138,24 @@ def _lets_pass(matches: list[Json], mark: int, mask: int) -> bool:
     return True
 
 
-def _flow(value: object) -> int:
-    """The bits of the connection mark that get into this value."""
+def _copied_bits(value: object) -> int:
+    """Return the mask of connection mark bits that propagate into an nft expression."""
     if value == _CT_MARK:
         return _ALL_BITS
     if isinstance(value, dict):
         for operator in ("&", "|", "^"):
             if operator in value:
-                left, right = value[operator]
-                if operator == "&" and isinstance(right, int):
-                    return _flow(left) & right
-                return _flow(left) | _flow(right)
+                operands = value[operator]  # nft 1.1 lists a chain of one operator as one list
+                masks = [each for each in operands if operator == "&" and isinstance(each, int)]
+                return reduce(and_, masks, reduce(or_, map(_copied_bits, operands)))
         return _ALL_BITS if json.dumps(_CT_MARK) in json.dumps(value) else 0
     return 0
 
 
 def _constant(value: object) -> int:
-    """The bits that this value sets, whatever was there before."""
+    """Return the mark bits that an nft expression always sets: its integer constants, combined by bitwise OR."""
     if isinstance(value, int):
         return value
     if isinstance(value, dict) and "|" in value:
-        return _constant(value["|"][1])
+        return reduce(or_, map(_constant, value["|"]))
     return 0

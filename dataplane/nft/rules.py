@@ -1,13 +1,13 @@
-"""The nftables table ``inet bgplb`` as data: pure, no IO, and never a rule that drops anything.
+"""Builds the marking, probe DNAT and MSS rules of the nftables table ``inet bgplb``. No I/O, and no drop rules.
 
 A rule set is held as the JSON objects that ``nft -j list table`` would print for it (libnftables-json(5)), so that what
 should be there and what is there compare as text. Chains, in the order in which a packet meets them:
 
-``prerouting``   connections that come in through an edge's tunnel are given that edge's connection mark; answers
+``prerouting``   connections that come in through an edge's tunnel are given that edge's connection mark; replies
                  (``ct direction reply`` only: in the original direction the request would be sent back into the tunnel)
                  get it copied to the packet, where a policy rule reads it; TCP MSS is clamped
 ``probe``        the probe's address is translated to the responder behind the forwarding path
-``output``       the same copy for answers that the machine itself sends
+``output``       the same copy for locally generated replies
 ``postrouting``  TCP MSS is clamped
 """
 
@@ -37,10 +37,10 @@ class MarkedTunnel:
 
 @dataclass(frozen=True)
 class GatewayRules:
-    """Needs of a gateway. ``mask``: the bits of packet and connection mark that are ours; all others are kept.
+    """A gateway's ruleset. ``mask`` selects our bits of the packet and connection marks; others are preserved.
 
-    ``mtu``: bytes, of the tunnels. ``probe``: probe address to the address inside the probe namespace.
-    Raises ValueError on a mark outside the mask, or used twice.
+    ``mtu`` is the tunnel MTU. ``probe`` maps each probe address to the responder's address. Raises ValueError for a
+    duplicate mark or one outside the mask.
     """
 
     tunnels: tuple[MarkedTunnel, ...]
@@ -56,7 +56,7 @@ class GatewayRules:
             raise ValueError(f"marks {marks} must differ: one per edge")
 
     def ruleset(self) -> str:
-        """The whole table, normalised."""
+        """Render the gateway's marking, probe DNAT and MSS clamping rules as normalised nftables JSON."""
         devices = [tunnel.device for tunnel in self.tunnels]
         prerouting = [rule for tunnel in self.tunnels for rule in self._mark_rules(tunnel)]
         return _render(
@@ -100,13 +100,13 @@ class GatewayRules:
 
 @dataclass(frozen=True)
 class EdgeRules:
-    """Needs of an edge: the MSS of TCP connections through its tunnels, whose MTU is `mtu` bytes."""
+    """An edge's ruleset: TCP MSS clamping to the `mtu` of its tunnels."""
 
     tunnels: tuple[str, ...]
     mtu: int
 
     def ruleset(self) -> str:
-        """The whole table, normalised."""
+        """Render the edge's TCP MSS clamping rules as normalised nftables JSON."""
         return _render(
             [
                 chain("prerouting", "filter", "prerouting", _MANGLE),
@@ -118,30 +118,30 @@ class EdgeRules:
 
 
 def normalise(listing: str) -> str:
-    """Output of ``nft -j list table inet bgplb``, without what the kernel adds (handles, versions, counts)."""
+    """Return the output of ``nft -j list table inet bgplb`` without handles, versions and counts, for comparison."""
     objects = json.loads(listing)["nftables"]
     return _render([_without_handles(item) for item in objects if "metainfo" not in item and "table" not in item])
 
 
 def parts_of(ruleset: str) -> tuple[dict[str, Json], list[Json]]:
-    """The chains of a rule set, by name, and its rules."""
+    """Split an nftables JSON rule set into (chains by name, list of rules)."""
     objects = json.loads(ruleset)["nftables"]
     chains = {item["chain"]["name"]: item for item in objects if "chain" in item}
     return chains, [item for item in objects if "rule" in item]
 
 
 def ruleset_of(chains: Iterable[Json], rules: Iterable[Json]) -> str:
-    """The whole table of these parts, normalised: rules follow each other as given, chain by chain."""
+    """Assemble chains and rules into normalised JSON, keeping the order of the rules within each chain."""
     chains = list(chains)
-    places = [item["chain"]["name"] for item in chains]
-    return _render([*chains, *sorted(rules, key=lambda item: places.index(item["rule"]["chain"]))])
+    order = [item["chain"]["name"] for item in chains]
+    return _render([*chains, *sorted(rules, key=lambda item: order.index(item["rule"]["chain"]))])
 
 
 def transaction(ruleset: str | None) -> str:
-    """A JSON document that makes the table be `ruleset`, or be gone (None), all or nothing.
+    """Build the JSON transaction that atomically replaces the table with `ruleset`, or deletes it if None.
 
-    The table is added first so that deleting it can't fail; marks on connections and translations that are in use
-    live in conntrack and survive the replacement.
+    The table is added first, so that deleting it cannot fail. Existing marks and NAT bindings are in conntrack and
+    survive the replacement.
     """
     table = {"family": FAMILY, "name": TABLE}
     commands: list[Json] = [{"add": {"table": table}}, {"delete": {"table": table}}]
@@ -167,18 +167,18 @@ def _without_handles(item: Any) -> Any:
 
 
 def chain(name: str, kind: str, hook: str, priority: int) -> Json:
-    """A base chain that accepts what no rule of it ends."""
+    """Build a base chain with policy accept."""
     fields = {"family": FAMILY, "table": TABLE, "name": name, "type": kind, "hook": hook, "prio": priority}
     return {"chain": {**fields, "policy": "accept"}}
 
 
 def rules(name: str, given: Iterable[list[Json]]) -> list[Json]:
-    """Rules of the chain with that name, each a list of expressions."""
+    """Build an nftables JSON rule in chain `name` from each list of expressions in `given`."""
     return [{"rule": {"family": FAMILY, "table": TABLE, "chain": name, "expr": expressions}} for expressions in given]
 
 
 def _clamp(direction: str, devices: list[str], mtu: int) -> list[list[Json]]:
-    """Lower the MSS of SYN packets; the kernel never raises one that is smaller already."""
+    """Build rules that clamp the MSS of SYN packets on `devices` to fit `mtu`. A smaller MSS is never raised."""
     return [
         [
             is_(meta(direction), device),
@@ -204,7 +204,7 @@ def _masked(key: Json, mask: int) -> Json:
 
 
 def _merge(key: Json, mark: int, mask: int) -> Json | int:
-    """`key` with the bits of the mask set to those of the mark, all others kept."""
+    """Build an nft expression that is `key` with its bits under `mask` replaced by `mark`."""
     if mask == _ALL_BITS:
         return mark
     # nft folds (key & ~mask) | mark into this equal form, and lists it so.
@@ -212,14 +212,14 @@ def _merge(key: Json, mark: int, mask: int) -> Json | int:
 
 
 def prefix_of(text: str) -> Any:
-    """A prefix as a comparison has it; one of a single address is that address."""
+    """Build the nft operand for a prefix. A host prefix becomes a plain address."""
     net = ip_network(text)
-    whole = net.prefixlen == net.max_prefixlen
-    return str(net.network_address) if whole else {"prefix": {"addr": str(net.network_address), "len": net.prefixlen}}
+    is_host = net.prefixlen == net.max_prefixlen
+    return str(net.network_address) if is_host else {"prefix": {"addr": str(net.network_address), "len": net.prefixlen}}
 
 
 def meta(key: str) -> Json:
-    """A property of the packet that is not in it."""
+    """Build an nft `meta` expression, such as `meta iifname`."""
     return {"meta": {"key": key}}
 
 
@@ -228,7 +228,7 @@ def _ct(key: str) -> Json:
 
 
 def is_(left: Json, right: object, operator: str = "==") -> Json:
-    """A comparison that has to hold for the rule to go on."""
+    """Build an nft match statement."""
     return {"match": {"op": operator, "left": left, "right": right}}
 
 

@@ -1,19 +1,29 @@
-"""Rules for connections that outlive their gateway, as a part of the table ``inet bgplb``: pure, no IO.
+"""Builds the ``inet bgplb`` rules that source-NAT a pool's clients to its session address.
 
-They come before kube-proxy's own masquerade: a connection is translated once, and the first rule that does it counts.
+No I/O. A session address is a LAN address that moves with the pool, so that backends reply to its current owner.
+Owner and standbys have the same rules. Each rule asks the kernel whether the session address is local, so they take
+effect together with the address, also when it expires under a dead agent.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from ipaddress import ip_network
 
-from dataplane.nft.rules import chain, is_, meta, prefix_of, rules, ruleset_of
+from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 
+TRANSIT_ZONE = 10077
+"""The conntrack zone of packets between the owner's session address and a backend on this gateway.
+
+In the default zone their entry would need the same reply tuple as the replica of the owner's entry.
+"""
+_RAW = -300
 _BEFORE_SRCNAT = 99
+"""Ahead of kube-proxy's masquerading: only the first source NAT of a connection counts."""
+_ACCEPT: Json = {"accept": None}
 
 
 @dataclass(frozen=True, order=True)
 class Kept:
-    """Connections to a prefix of a pool, and the address that services see them come from."""
+    """A pool prefix and the LAN address, held by the pool's current gateway, to which its clients are source-NATed."""
 
     prefix: str
     address: str
@@ -21,17 +31,99 @@ class Kept:
 
 @dataclass(frozen=True)
 class SessionRules:
-    """Needs of a gateway that owns such pools. `lan`: the interface towards the services."""
+    """A gateway's nft rules that source-NAT each pool's clients to a LAN address that moves with the pool.
+
+    On a standby, they put the traffic between that address and local backends in a separate conntrack zone.
+    """
 
     lan: str
+    """The interface of the cluster LAN."""
     kept: tuple[Kept, ...]
+    mask: int = 0
+    """The mark bits of connections from an edge. Others do not move with the pool and are left alone; 0 takes all."""
+    own: tuple[str, ...] = ()
+    """This host's LAN addresses. A backend that listens on one can be reached from the next owner too."""
+    exempt: tuple[tuple[str, str], ...] = ()
+    """(session address, backend) pairs that get no source NAT here, because the backend would not answer."""
 
     def ruleset(self) -> str:
-        """The chain and its rules, as a whole table."""
-        given = []
+        """Render the source NAT and conntrack zone chains as normalised nftables JSON."""
+        addresses = sorted({each.address for each in self.kept})
+        # After a move a backend may send first. That looks like a new connection, which a CNI would masquerade.
+        unchanged = [[is_(_field(a, "daddr"), a), _snat(a, _field(a, "saddr"))] for a in addresses]
+        not_from_edge = [[is_({"&": [{"ct": {"key": "mark"}}, self.mask]}, 0), _ACCEPT]] if self.mask else []
+        zone = _assign({"ct": {"key": "zone"}}, TRANSIT_ZONE)
+        requests = [[is_(_field(a, "saddr"), a), zone] for a in addresses]
+        replies = [[is_(_field(a, "daddr"), a), _is_local("daddr", "!="), zone] for a in addresses]
+        # A reply from the LAN was sent to the former owner, which still delivers it during a planned move.
+        from_lan = [is_(meta("iifname"), self.lan), _ACCEPT]
+        return ruleset_of(
+            [
+                chain("sessions", "nat", "postrouting", _BEFORE_SRCNAT),
+                chain("sessions_input", "nat", "input", _BEFORE_SRCNAT),
+                chain("transit", "filter", "prerouting", _RAW),
+                chain("transit_output", "filter", "output", _RAW),
+            ],
+            [
+                *rules("sessions", [*unchanged, *not_from_edge, *self._forwarded()]),
+                *rules("sessions_input", [*not_from_edge, *self._delivered()]),
+                *rules("transit", [*requests, from_lan, *replies]),
+                *rules("transit_output", replies),
+            ],
+        )
+
+    def _forwarded(self) -> Iterator[list[Json]]:
         for each in self.kept:
-            family = "ip" if ip_network(each.prefix).version == 4 else "ip6"
-            asked = {"ct": {"key": f"{family} daddr", "dir": "original"}}
-            to = {"snat": {"family": family, "addr": each.address}}
-            given.append([is_(meta("oifname"), self.lan), is_(asked, prefix_of(each.prefix)), to])
-        return ruleset_of([chain("sessions", "nat", "postrouting", _BEFORE_SRCNAT)], rules("sessions", given))
+            destination = _field(each.address, "daddr")
+            if exempt := [backend for address, backend in self.exempt if address == each.address]:
+                yield [_to_pool(each), is_(destination, {"set": exempt}), _ACCEPT]
+            # The pool address itself is routed to a guest of this host, where no other gateway would send it.
+            yield [is_(destination, prefix_of(each.prefix)), is_(meta("oifname"), self.lan, "!="), _ACCEPT]
+            yield from _snat_while_held(each)
+
+    def _delivered(self) -> Iterator[list[Json]]:
+        for each in self.kept:
+            if own := [address for address in self.own if _family(address) == _family(each.address)]:
+                destination = _field(each.address, "daddr")
+                yield [is_(destination, prefix_of(each.prefix)), _ACCEPT]
+                yield from _snat_while_held(each, is_(destination, {"set": own}))
+
+
+def _snat_while_held(kept: Kept, *conditions: Json) -> Iterator[list[Json]]:
+    """Yield rules that source-NAT a pool's connections to `kept.address` only while this host has that address.
+
+    `fib` can only look up an address in the packet, so the rules write it as the source and then restore the original.
+    They restore it even before the NAT: writing an IPv6 address leaves a wrong receive checksum until it is undone.
+    """
+    address, source, matches = kept.address, _field(kept.address, "saddr"), (_to_pool(kept), *conditions)
+    restore = _assign(source, _original(address, "saddr"))
+    yield [*matches, _assign(source, address), _is_local("saddr"), restore, _snat(address, address)]
+    yield [*matches, restore]
+
+
+def _to_pool(kept: Kept) -> Json:
+    return is_(_original(kept.address, "daddr"), prefix_of(kept.prefix))
+
+
+def _family(address: str) -> str:
+    return "ip6" if ":" in address else "ip"
+
+
+def _field(like: str, name: str) -> Json:
+    return {"payload": {"protocol": _family(like), "field": name}}
+
+
+def _original(like: str, name: str) -> Json:
+    return {"ct": {"key": f"{_family(like)} {name}", "dir": "original"}}
+
+
+def _snat(like: str, to: Json | str) -> Json:
+    return {"snat": {"family": _family(like), "addr": to}}
+
+
+def _is_local(name: str, operator: str = "==") -> Json:
+    return is_({"fib": {"result": "type", "flags": [name]}}, "local", operator)
+
+
+def _assign(key: Json, value: object) -> Json:
+    return {"mangle": {"key": key, "value": value}}

@@ -1,19 +1,19 @@
-"""Interfaces that fall silent for some seconds: the kernel counts them, and ends it whatever becomes of us."""
+"""Blocks all traffic on some interfaces for a failover drill. The kernel ends the block even if the agent dies."""
 
 from collections.abc import Sequence
 
 from dataplane.host.programs import run
 
 TABLE = "bgplb_silence"
-"""A table of its own: while nobody is silent there is none."""
-_GONE = f"add table inet {TABLE}\ndelete table inet {TABLE}\n"
+"""A separate table, which exists only during a drill."""
+_DELETE_TABLE = f"add table inet {TABLE}\ndelete table inet {TABLE}\n"
 
 
 def ruleset(devices: Sequence[str], for_ms: int) -> str:
-    """The table, as nft reads it. An element that has run out is in the set no more, and its interface speaks again."""
+    """Render an nft table that drops all traffic on `devices` until their set elements expire after `for_ms`."""
     elements = ", ".join(f'"{device}" timeout {for_ms}ms' for device in devices)
     return (
-        f"{_GONE}table inet {TABLE} {{\n"
+        f"{_DELETE_TABLE}table inet {TABLE} {{\n"
         f"  set silent {{ type ifname; flags timeout; elements = {{ {elements} }}; }}\n"
         "  chain in { type filter hook prerouting priority raw; iifname @silent drop; }\n"
         "  chain out { type filter hook postrouting priority raw; oifname @silent drop; }\n"
@@ -22,10 +22,10 @@ def ruleset(devices: Sequence[str], for_ms: int) -> str:
 
 
 async def silence(devices: Sequence[str], for_ms: int) -> None:
-    """Drop all that comes and goes by these interfaces, for so long. Returns at once. Raises DataplaneError."""
+    """Drop all traffic on these interfaces for `for_ms`. Returns immediately. Raises DataplaneError."""
     await run("nft", "-f", "-", stdin=ruleset(devices, for_ms))
 
 
 async def speak() -> None:
-    """Remove the table, if there is one. Raises DataplaneError."""
-    await run("nft", "-f", "-", stdin=_GONE)
+    """End a failover drill's traffic block by deleting its nft table, if it exists. Raises DataplaneError."""
+    await run("nft", "-f", "-", stdin=_DELETE_TABLE)

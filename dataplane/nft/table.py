@@ -1,6 +1,6 @@
-"""Putting the table ``inet bgplb`` into the kernel, whole and at once, and reading it back.
+"""Atomically replaces and reads back the table ``inet bgplb``.
 
-By the program nft: no call of it is on the failover's hot path, and the library behind it is GPL-2.0-only.
+It runs the nft program: no call is on the failover path, and libnftables is GPL-2.0-only.
 """
 
 import asyncio
@@ -18,13 +18,13 @@ class Nft:
         self._namespace = namespace
         self._deadline_s = deadline_s
         self._spellings: dict[str, str] = {}
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def read(self) -> str | None:
-        """The table, normalised; None when there is none.
+        """Return the normalised table, or None if it does not exist.
 
-        A table that reads back as it did right after a rule set was applied reads as that very rule set, also where
-        this version of nft spells something in another way.
+        If it is unchanged since `apply`, the applied ruleset is returned, even if this nft version lists it
+        differently.
         """
         try:
             listing = await self._nft("list", "table", FAMILY, TABLE)
@@ -36,9 +36,9 @@ class Nft:
         return self._spellings.get(found, found)
 
     async def apply(self, ruleset: str | None) -> None:
-        """Make the table be `ruleset` (of :mod:`dataplane.nft.rules`), or be gone (None), in one transaction.
+        """Replace the table with `ruleset` (see :mod:`dataplane.nft.rules`) in one transaction; None deletes it.
 
-        Raises KernelRefused with nft's words when anything in it is refused; the old table is then untouched.
+        Raises KernelRefused with nft's message if it is rejected. The old table then stays.
         """
         await self._nft("-f", "-", stdin=transaction(ruleset))
         if ruleset is None:
@@ -47,17 +47,17 @@ class Nft:
         self._spellings = {found: ruleset}
 
     async def ensure(self, ruleset: str | None) -> bool:
-        """Apply unless it is there already; whether it had to be applied."""
-        async with self._turn:
+        """Apply `ruleset` if the table differs from it, and return whether it did."""
+        async with self._lock:
             if await self.read() == ruleset:
                 return False
             await self.apply(ruleset)
             if await self.read() != ruleset:
-                raise KernelError(f"table {FAMILY} {TABLE} was changed by somebody else while applied: find out who")
+                raise KernelError(f"table {FAMILY} {TABLE} was changed by another program during the update")
             return True
 
     async def in_the_way(self, ours: Ours) -> tuple[ForeignRule, ...]:
-        """Rules of other tables that would lead our requests astray. Reads all rules: not for every second."""
+        """Return the foreign rules that conflict with our marks. Expensive: it lists the whole ruleset."""
         return rules_in_the_way(await self._nft("--terse", "list", "ruleset"), ours)
 
     async def _nft(self, *arguments: str, stdin: str = "") -> str:

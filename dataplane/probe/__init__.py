@@ -1,1 +1,1 @@
-"""Questions that tell whether packets pass: through a gateway, for new connections, and on the cluster LAN."""
+"""Data path probes: ICMP and TCP through a gateway, service health checks, and cluster LAN reachability."""

@@ -1,4 +1,4 @@
-"""Numbered ICMP echo over a raw socket: packets as bytes, and the socket that sends and collects them."""
+"""Sends numbered ICMP echo requests and receives their replies over a raw socket."""
 
 import errno
 import os
@@ -20,12 +20,12 @@ _ICMP_FILTER = 1  # linux/icmp.h
 _SOL_RAW, _SOL_ICMPV6 = 255, 58
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23
 _PMTUDISC_PROBE = 3
-"""Sets DF, and ignores what an earlier ICMP error said about the path: each packet is a fresh question."""
+"""Sets DF and ignores the cached path MTU, so that every packet tests the path again."""
 _HEADER = struct.Struct("!BBHHH")
 _PAYLOAD = struct.Struct("!8sQ")
 _LIMIT = 256
 _HEAD_BYTES = 128
-"""All of an answer that is looked at: the longest IPv4 header, and what :data:`SMALL_BYTES` holds."""
+"""Bytes read of each reply: enough for the longest IPv4 header, the ICMP header, the token and the number."""
 
 
 @dataclass(frozen=True)
@@ -42,21 +42,23 @@ _V6 = _Protocol(socket.AF_INET6, socket.IPPROTO_ICMPV6, 128, 129, 40)
 
 
 def checksum(data: bytes) -> int:
-    """The Internet checksum (RFC 1071): in one's complement a sum of 16-bit words is a remainder by 0xFFFF."""
+    """Return the Internet checksum (RFC 1071) of `data`, computing the one's complement sum modulo 0xFFFF."""
     return ~(int.from_bytes(data + b"\0" * (len(data) % 2)) % 0xFFFF) & 0xFFFF
 
 
 class EchoSocket:
-    """One raw socket for echo requests from one address or device. Answers that are not ours are not seen.
+    """A raw socket that sends echo requests from one address or interface and receives their replies.
 
-    Each request carries a random token and a 64-bit number, so an answer to an earlier process of ours is not taken
-    for one to this.
+    Each request carries a random token and a 64-bit number, so replies to other or earlier processes are ignored.
     """
 
     def __init__(
         self, source: str | None, destination_family: str, device: str | None = None, namespace: str | None = None
     ) -> None:
-        """`destination_family`: any address of the family to be asked. Raises KernelRefused (needs CAP_NET_RAW)."""
+        """Open a raw ICMP socket, bound to `source` and `device` if given.
+
+        `destination_family` is any address of the target family. Needs CAP_NET_RAW; raises KernelRefused.
+        """
         self._protocol = _V4 if ip_address(destination_family).version == 4 else _V6
         self._token = os.urandom(8)
         self._identifier = int.from_bytes(os.urandom(2), "big")
@@ -90,9 +92,9 @@ class EchoSocket:
         return sock
 
     def listen(self, on_readable: Callable[[], None]) -> None:
-        """Be called from the event loop when there may be answers to :meth:`receive`, until the socket is closed.
+        """Have the event loop call `on_readable` when :meth:`receive` may have replies.
 
-        Raises KernelRefused, with the socket closed.
+        On failure, closes the socket and raises KernelRefused.
         """
         try:
             self._readable = Readable(self._socket.fileno(), on_readable)
@@ -101,16 +103,16 @@ class EchoSocket:
             raise
 
     def renew_identifier(self) -> None:
-        """Ask under another ICMP identifier from now on: to every connection tracker on the way a new connection.
+        """Switch to a new ICMP identifier, which conntrack treats as a new flow.
 
-        A flow that was tracked before a translation rule existed is never translated as long as it is kept alive.
+        A flow that was tracked before its NAT rule existed stays untranslated for as long as it is kept alive.
         """
         self._identifier = (self._identifier + 1) & 0xFFFF
 
     def send(self, destination: str, number: int, packet_bytes: int | None = None) -> int:
-        """Send request `number`; `packet_bytes` is the size of the whole IP packet (None: small).
+        """Send request `number`, padded to an IP packet of `packet_bytes` if given.
 
-        Returns 0, or the errno with which the packet could not leave. That is an observation, not a failure of ours.
+        Returns 0, or the errno if sending failed: that is a probe result, not an exception.
         """
         data = self._request(number, packet_bytes)
         try:
@@ -120,14 +122,14 @@ class EchoSocket:
         return 0
 
     def receive(self, on_answer: Callable[[int, str], bool | None]) -> None:
-        """Take the answers that are there, without waiting: `on_answer(number, from)`; when it says true, no more."""
+        """Call `on_answer(number, sender)` for each queued reply, until it returns True. Never blocks."""
         for _ in range(_LIMIT):
             try:
                 data, address = self._socket.recvfrom(_HEAD_BYTES)
             except BlockingIOError:
                 return
             except OSError:
-                # An ICMP error or a device that went away, reported once: the unanswered request says the same.
+                # A one-off ICMP or interface error. The missing reply already accounts for it.
                 continue
             number = self._number_of(data)
             if number is not None and on_answer(number, address[0]):
@@ -144,7 +146,7 @@ class EchoSocket:
         if packet_bytes is not None:
             payload = payload.ljust(packet_bytes - self._protocol.ip_header_bytes - _HEADER.size, b"\0")
         header = _HEADER.pack(self._protocol.request, 0, 0, self._identifier, number & 0xFFFF)
-        if self._protocol is _V4:  # for ICMPv6 the kernel does it: its sum covers addresses too
+        if self._protocol is _V4:  # the kernel computes the ICMPv6 checksum, which covers the addresses too
             sum_ = checksum(header + payload)
             header = _HEADER.pack(self._protocol.request, 0, sum_, self._identifier, number & 0xFFFF)
         return header + payload

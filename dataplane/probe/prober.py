@@ -1,61 +1,68 @@
-"""The data-path probe of one gateway: numbered echo requests through its tunnel to a responder behind it.
+"""The data path probe of one gateway: numbered echo requests through its tunnel to a responder behind it.
 
-For the probe to walk as a client's packets do, `source` must be an address that the gateway's *main* table would not
-send into the tunnel: with the tunnel's own address the answer comes back also when the gateway's marks are broken.
+To test the clients' return path, `source` must be an address that the gateway's *main* table does not route into the
+tunnel. Replies to the tunnel's own address would return even if the gateway's marks were broken.
 """
 
 import errno
+from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 from zlib import crc32
 
 from dataplane.errors import KernelRefused
-from dataplane.probe.due import Due
+from dataplane.host.traffic import Counters
+from dataplane.probe.congestion import Congestion
 from dataplane.probe.icmp import EchoSocket
+from dataplane.probe.timer import Due
 from dataplane.probe.window import ProbeWindow, WindowWord, Word, following
 from fsm.ports import Clock
 
+FIRST_REPLY_S = 1.0
+"""Timeout while the round-trip time is unknown, as in RFC 6298."""
 FULL_SIZE_INTERVAL_S = 1.0
 FULL_SIZE_DOUBT_S = 0.2
-"""While the last one of full size is unanswered the next follows after this time."""
+"""The interval of full-size probes after one was lost."""
 FULL_SIZE_MISSES = 3
-"""So many in a row without an answer mean failing: one packet in fifty may be lost for years, and moves no pool."""
+"""Full-size losses in a row that mean failing. A steady 2 % loss must not move a pool."""
+FULL_SIZE_MISSES_CONGESTED = 25
+"""The limit on a congested path, where a full queue may have room for small packets only."""
 TOLD_MISSES = 5
-"""Up to this many misses in a row each further one is told."""
+"""Each consecutive miss up to this count triggers `on_change`."""
 RENEW_AFTER_MISSED = 10
-"""After so many misses in a row the questions change their ICMP identifier, again and again, for as long as nobody
-answers (see EchoSocket.renew_identifier)."""
+"""During an outage, the ICMP identifier changes once per this many probes (see EchoSocket.renew_identifier)."""
 
-_PASSING_ERRORS = frozenset({errno.EMSGSIZE, errno.ENOBUFS, errno.EAGAIN, errno.EPERM})
-"""After these the socket is as good as before, and answers may still be on their way to it."""
+_TRANSIENT_ERRORS = frozenset({errno.EMSGSIZE, errno.ENOBUFS, errno.EAGAIN, errno.EPERM})
+"""Send errors after which the socket stays usable and may still receive replies."""
 
 FullSizeWord = Literal["passing", "failing", "unknown"]
 
-_Told = tuple[Word, FullSizeWord, int, bool, bool]
-"""Words of both sizes, misses, whether it is settled, and whether it is lossy."""
-_ALL_WELL: _Told = ("passing", "passing", 0, True, False)
+_Summary = tuple[Word, FullSizeWord, int, bool, bool, bool]
+"""The values whose change triggers `on_change`: result, full-size result, misses, settled, lossy, congested."""
+_HEALTHY: _Summary = ("passing", "passing", 0, True, False, False)
 
 
 @dataclass(frozen=True)
 class ProbeState:
-    """The probe's word and what it rests on. ``full_size`` is judged by itself: it tells an MTU fault from a dead path.
+    """A prober's result and statistics. ``full_size`` is separate, to distinguish an MTU fault from a dead path.
 
-    ``send_errno``: why the last question could not even leave, 0 if it did.
+    ``send_errno`` is the error of the last send, or 0.
     """
 
     judgement: WindowWord
     full_size: FullSizeWord
     send_errno: int
+    congested: bool = False
 
     @property
     def word(self) -> Word:
-        """The word of the small questions."""
+        """The path's health according to the small (not MTU-sized) pings: passing, doubtful, failing or unknown."""
         return self.judgement.word
 
 
 class Prober:
-    """Asks all the time; :meth:`evaluate` gives its word at any instant, also in the middle of a callback."""
+    """Probes one tunnel continuously. :meth:`evaluate` may be called at any time, even from a callback."""
 
     def __init__(
         self,
@@ -68,77 +75,85 @@ class Prober:
         mtu: int = 1280,
         namespace: str | None = None,
     ) -> None:
-        """`on_change` is called from the event loop when a word, the first misses or `settled` change.
+        """Set up ICMP probing from `source` to `destination` through the tunnel `device`.
 
-        It must not block or raise.
-
-        `mtu`: bytes of the whole IP packet of a full-size question.
+        `on_change` is called from the event loop when the path's health or its miss count (up to TOLD_MISSES) changes.
+        It must not block or raise. `mtu` is the IP packet size of a full-size probe.
         """
         self._device = device
         self._source = source
         self._destination = destination
         self._interval_s = interval_ms / 1000
-        # Those into one tunnel ask together, so that one turn of the loop does for them and one for their answers;
-        # those into different tunnels apart, so that none makes others late.
+        # Probers of one tunnel share a phase, and so share event loop wake-ups. Different tunnels are staggered, so
+        # that they do not delay each other.
         self._phase_s = crc32(device.encode()) / 2**32 * self._interval_s
         self._clock = clock
         self._on_change = on_change
         self._mtu = mtu
         self._namespace = namespace
-        self._small = ProbeWindow(self._interval_s)
-        self._large = ProbeWindow(FULL_SIZE_INTERVAL_S)
+        self._small = ProbeWindow(self._interval_s, FIRST_REPLY_S)
+        self._counters = Counters(device, namespace)
+        self._congestion = Congestion(self._interval_s, self._small)
+        self._large: deque[int] = deque(maxlen=32)
+        """Numbers of the latest full-size probes that have no reply."""
+        self._large_lost = 0
+        self.twin: Prober | None = None
+        """The prober of the other address family in the same tunnel."""
         self._full_size: FullSizeWord = "unknown"
         self._number = 0
         self._send_errno = 0
         self._socket: EchoSocket | None = None
-        self._pace = Due(clock, self._beat)
-        self._due = Due(clock, self._look)
-        self._asked_large_s = float("-inf")
-        self._last_told: _Told | None = ("unknown", "unknown", 0, False, False)
-        """The state told last; None once `evaluate` gave out another one, so that the next is told in any case."""
+        self._tick_timer = Due(clock, self._tick)
+        self._reply_timer = Due(clock, self._check_replies)
+        self._large_sent_s = float("-inf")
+        self._notified: _Summary | None = ("unknown", "unknown", 0, False, False, False)
+        """The last state passed to `on_change`. None forces a call, after `evaluate` returned a different state."""
 
     def evaluate(self) -> ProbeState:
-        """The word right now, with all answers that have reached the machine taken in first."""
+        """Read all queued echo replies and return the tunnel's current health and probe statistics."""
         self._collect()
         state = self._state(self._clock.now())
-        if _words(state) != self._last_told:
-            self._last_told = None
+        if _summary(state) != self._notified:
+            self._notified = None
         return state
 
     def start(self) -> None:
-        """Ask until closed. A missing device or address is not an error: the questions are then unanswered."""
-        self._beat()
+        """Start pinging through the tunnel. A missing interface or address counts as a miss, not an error."""
+        self._tick()
 
     def close(self) -> None:
-        """Neither ask nor listen any more."""
-        self._pace.cancel()
-        self._due.cancel()
-        self._shut()
+        """Stop probing and close the sockets."""
+        self._tick_timer.cancel()
+        self._reply_timer.cancel()
+        self._counters.close()
+        self._close_socket()
 
-    def _beat(self) -> None:
+    def _tick(self) -> None:
         now = self._clock.now()
-        missing = self._small.unanswered or self._large.unanswered
-        # After a delay of our own the rhythm goes on where it would be by now: no burst to catch up.
-        self._pace.at(following(now, self._interval_s, self._phase_s))
-        if now >= self._asked_large_s + (FULL_SIZE_DOUBT_S if self._large.unanswered else FULL_SIZE_INTERVAL_S):
-            self._asked_large_s = now
-            self._ask(self._large, self._mtu)
-        due = self._ask(self._small, None)
-        # While all is well a missing answer is noticed here, and only from then on when it is due: a timer for each
-        # would cost more than to note its answer, and the first one that is missing says nothing (`FAILING_AFTER`).
-        if missing:
-            self._look()
-        if missing or self._last_told != _ALL_WELL:
-            self._due.at(due)
+        # After a stall, skip the missed ticks instead of sending a burst.
+        self._tick_timer.at(following(now, self._interval_s, self._phase_s))
+        if (counters := self._counters.read()) is not None:
+            self._congestion.sample(counters, now)
+        if now >= self._large_sent_s + (FULL_SIZE_DOUBT_S if self._large_lost else FULL_SIZE_INTERVAL_S):
+            self._large_sent_s = now
+            self._send(self._mtu)
+        self._send(None)
+        # A healthy path needs no timer per reply: the first overdue one decides nothing, and is noticed here.
+        degraded = self._small.overdue(now) or self._small.losses or self._large_lost or self._congestion.congested(now)
+        if degraded or self._notified != _HEALTHY:
+            self._check_replies()
 
-    def _shut(self) -> None:
+    def _close_socket(self) -> None:
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
-    def _ask(self, window: ProbeWindow, packet_bytes: int | None) -> float:
+    def _send(self, packet_bytes: int | None) -> None:
         self._number += 1
-        due = window.sent(self._number, self._clock.now())
+        if packet_bytes is None:
+            self._small.sent(self._number, self._clock.now())
+        else:
+            self._large.append(self._number)
         try:
             if self._socket is None:
                 self._open()
@@ -146,15 +161,14 @@ class Prober:
             self._send_errno = self._socket.send(self._destination, self._number, packet_bytes)
         except KernelRefused as error:
             self._send_errno = error.errno
-        if self._send_errno and self._send_errno not in _PASSING_ERRORS:
-            self._shut()  # it is bound to an interface's index: after the interface was made anew it would be deaf
-        elif window is self._small and self._socket is not None and self._long_silent():
+        if self._send_errno and self._send_errno not in _TRANSIENT_ERRORS:
+            self._close_socket()  # it is bound to an interface index, which changes if the interface is recreated
+        elif packet_bytes is None and self._socket is not None and self._long_silent():
             self._socket.renew_identifier()
-        return due
 
     def _long_silent(self) -> bool:
         due = self._number % RENEW_AFTER_MISSED == 0
-        return due and self._small.evaluate(self._clock.now()).missed >= RENEW_AFTER_MISSED
+        return due and self._small.overdue(self._clock.now()) >= RENEW_AFTER_MISSED
 
     def _open(self) -> None:
         opened = EchoSocket(self._source, self._destination, self._device, self._namespace)
@@ -163,39 +177,61 @@ class Prober:
 
     def _readable(self) -> None:
         self._collect()
-        if self._last_told != _ALL_WELL:  # an answer makes nothing worse
-            self._tell()
+        if self._notified != _HEALTHY:  # what a reply can make worse is not urgent, and waits for the next probe
+            self._notify()
 
-    def _look(self) -> None:
+    def _check_replies(self) -> None:
         self._collect()
-        self._tell()
+        self._notify()
+        now = self._clock.now()
+        if 0 < self._small.overdue(now) < TOLD_MISSES and (due := self._small.next_due(now)) is not None:
+            self._reply_timer.at(due)
 
     def _collect(self) -> None:
         if self._socket is not None:
-            self._socket.receive(self._answered)
+            self._socket.receive(self._on_reply)
 
-    def _answered(self, number: int, _sender: str) -> bool:
-        """Whether no other answer is awaited."""
+    def _on_reply(self, number: int, _sender: str) -> bool:
+        """Record the echo reply to probe `number`. Returns True if no probe, MTU-sized ones aside, is outstanding."""
         now = self._clock.now()
-        if not self._small.answered(number, now):
-            self._large.answered(number, now)
-        return not self._small.unanswered and not self._large.unanswered
+        if number in self._large:
+            self._large.remove(number)
+            self._large_lost, self._full_size = 0, "passing"
+        elif self._small.answered(number, now) and number - 1 in self._large:
+            # Only a full-size probe that was overtaken counts as lost: neither delay nor an outage is an MTU fault.
+            self._large_lost += 1
+            if self._large_lost >= (
+                FULL_SIZE_MISSES_CONGESTED if self._congestion.congested(now) else FULL_SIZE_MISSES
+            ):
+                self._full_size = "failing"
+        return not self._small.unanswered
 
     def _state(self, now: float) -> ProbeState:
-        large = self._large.evaluate(now)
-        if large.word in ("passing", "unknown"):
-            self._full_size = large.word
-        elif large.missed >= FULL_SIZE_MISSES:  # until then the last clear word stands
-            self._full_size = "failing"
-        return ProbeState(self._small.evaluate(now), self._full_size, self._send_errno)
+        result = self._small.evaluate(now)
+        if result.word == "failing" and result.last_answered_s is not None and not self._twin_is_clear(now):
+            counters = self._counters.read()
+            if counters is not None and self._congestion.excuses(counters, result.last_answered_s, now):
+                result = replace(result, word="doubtful", missed=1, settled=self._small.steady)
+        return ProbeState(result, self._full_size, self._send_errno, self._congestion.congested(now))
 
-    def _tell(self) -> None:
+    def _twin_is_clear(self, now: float) -> bool:
+        """Return whether the other IP version's probes in this tunnel pass without queueing or loss.
+
+        If they do, congestion cannot explain this prober's missing replies.
+        """
+        twin = self.twin
+        return twin is not None and not (
+            twin._small.overdue(now) or twin._small.losses or twin._congestion.congested(now)
+        )
+
+    def _notify(self) -> None:
         state = self._state(self._clock.now())
-        if (words := _words(state)) != self._last_told:
-            self._last_told = words
+        if (summary := _summary(state)) != self._notified:
+            self._notified = summary
             self._on_change(state)
 
 
-def _words(state: ProbeState) -> _Told:
+def _summary(state: ProbeState) -> _Summary:
     judgement = state.judgement
-    return state.word, state.full_size, min(judgement.missed, TOLD_MISSES), judgement.settled, judgement.lossy
+    missed = min(judgement.missed, TOLD_MISSES)
+    return state.word, state.full_size, missed, judgement.settled, judgement.lossy, state.congested

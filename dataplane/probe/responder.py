@@ -1,7 +1,7 @@
-"""The probe's responder on a gateway: a network namespace on a veth pair, where the kernel answers echo requests.
+"""The probe responder on a gateway: a network namespace behind a veth pair, whose kernel replies to probes.
 
-No process has to live for it: a dead agent must not look like a dead path. It is reached by forwarding, and the request
-by a translated address, so an answer shows that the whole way a client's packets take works.
+It needs no process, so a dead agent does not look like a dead path. Probes reach it through DNAT and forwarding, as
+client packets reach a service.
 """
 
 from dataclasses import dataclass, replace
@@ -16,15 +16,14 @@ from dataplane.rtnetlink.netlink import Netlink
 
 _MTU = 1500
 _IPV6_OUTSIDE, _IPV6_INSIDE = "fd62:6770:6c62::1/126", "fd62:6770:6c62::2/126"
-"""Unique local addresses (RFC 4193) for what IPv4 has link-local ones for: no translation leads to fe80::/10."""
+"""Unique local addresses (RFC 4193). Link-local ones, as for IPv4, would not work: DNAT cannot target fe80::/10."""
 
 
 @dataclass(frozen=True)
 class ProbeNamespace:
-    """Names and addresses of the responder. The defaults are link-local (RFC 3927), so they collide with no plan.
+    """The responder's names and addresses. The defaults are link-local (RFC 3927) to avoid address conflicts.
 
-    ``outside`` and ``inside``: the two ends, with prefix length, per family. ``inside`` is what the probe's address is
-    translated to.
+    ``outside`` and ``inside`` hold the CIDRs of the two veth ends, one per family. ``inside`` is the DNAT target.
     """
 
     name: str = "bgplb-probe"
@@ -34,11 +33,11 @@ class ProbeNamespace:
     inside: tuple[str, ...] = ("169.254.77.2/30",)
 
     def with_ipv6(self) -> "ProbeNamespace":
-        """A responder that answers IPv6 as well."""
+        """Return a copy of these responder settings with IPv6 addresses added to both veth ends."""
         return replace(self, outside=(*self.outside, _IPV6_OUTSIDE), inside=(*self.inside, _IPV6_INSIDE))
 
     def inside_address(self, version: int) -> str:
-        """Where the probe's address of this IP version is translated to. Raises ValueError when there is none."""
+        """Return the DNAT target for probes of this IP version. Raises ValueError if there is none."""
         for cidr in self.inside:
             if ip_interface(cidr).version == version:
                 return str(ip_interface(cidr).ip)
@@ -46,21 +45,21 @@ class ProbeNamespace:
 
     @property
     def alias(self) -> str:
-        """Mark of both ends that says they are ours."""
+        """The interface alias that marks both veth ends as ours."""
         return f"bgplb:{self.name}"
 
     @property
     def host_link(self) -> Link:
-        """The end on the host, for the host's desired state."""
+        """The host's end of the veth pair, for the host's desired state."""
         return Link(self.host_device, "veth", _MTU, self.alias)
 
     @property
     def host_addresses(self) -> frozenset[Address]:
-        """The addresses of that end, for the host's desired state."""
+        """The addresses of `host_link`, for the host's desired state."""
         return frozenset(Address(self.host_device, cidr) for cidr in self.outside)
 
     def inside_state(self) -> KernelState:
-        """Wanted state inside the namespace."""
+        """Return the desired state of the responder's namespace: its veth end, addresses and default routes."""
         routes = [
             Route("0.0.0.0/0" if ip_interface(cidr).version == 4 else "::/0", TABLE_MAIN, self.inside_device,
                   via=str(ip_interface(cidr).ip))
@@ -73,14 +72,14 @@ class ProbeNamespace:
         )
 
     async def ensure(self, host: Netlink) -> None:
-        """Make it, or whatever of it is missing; nothing is touched that is right already.
+        """Create or repair the probe responder's network namespace and the veth pair that leads to it. Idempotent.
 
-        The end on the host, once made, is the host's to keep right: it is in its desired state. Raises Conflict when
-        the host has an interface of that name that is not ours.
+        Once created, the host's end is maintained by the reconciler. Raises Conflict if a foreign interface has its
+        name.
         """
         link = await host.link(self.host_device)
         if link is not None and not link.ours:
-            raise Conflict((f"interface {self.host_device} exists but is not ours: remove or rename it",))
+            raise Conflict((f"interface {self.host_device} exists but is not managed by bgplb: remove or rename it",))
         if not namespace_path(self.name).exists():
             await run("ip", "netns", "add", self.name)
         inner = Netlink(self.name)
@@ -95,7 +94,7 @@ class ProbeNamespace:
                 ops += [AddAddress(address) for address in sorted(self.host_addresses, key=repr)]
                 await host.apply(ops)
                 actual = await inner.read([TABLE_MAIN])
-            # Made by us a moment ago, or by an earlier run: the end inside is ours by the namespace that it is in.
+            # The inner end may lack our alias, but it is ours because it is in our namespace.
             unmarked = [SetLink(inside) for inside in self.inside_state().links - actual.links]
             if unmarked:
                 await inner.apply(unmarked)
@@ -105,7 +104,7 @@ class ProbeNamespace:
             await inner.close()
 
     async def remove(self, host: Netlink) -> None:
-        """Remove the pair and the namespace; no error when they are gone already."""
+        """Delete the probe responder's veth pair and network namespace, if they exist."""
         link = await host.link(self.host_device)
         if link is not None and link.ours:
             await host.delete_link(self.host_device)

@@ -1,181 +1,188 @@
-"""Judgement of a path by numbered questions and their answers: pure, at any instant.
+"""Health of a path, from numbered probes and their replies. Pure: every method takes `now` in seconds of one clock.
 
-No IO and no clock: every method takes `now` in seconds of one clock.
+Probes leave at a steady interval, so replies arrive at that interval whatever the round-trip time. A path is judged by
+the silence since its last reply. A probe counts as lost only once a later one was answered.
 """
 
 from collections import deque
 from dataclasses import dataclass
-from math import floor
+from math import floor, inf
 from typing import Literal
 
-from fsm.types import PROBE_SETTLED_AFTER
+from dataplane.probe.delay import Delay
+from fsm.types import PROBE_SETTLED_AFTER, PROBE_UNFIT_AFTER
 
 Word = Literal["passing", "doubtful", "failing", "unknown"]
 
 FAILING_AFTER = 2
-"""This many due questions in a row without an answer mean failing: design decision, so that the probe's word is there
-when BFD (3 intervals) speaks."""
+"""Overdue replies in a row that mean failing. Two, so that the result is there when BFD (3 intervals) expires."""
 
 DUE_MINIMUM_S = 0.005
-"""A loaded machine answers late by some milliseconds: nothing is due earlier."""
-
 DUE_ROUND_TRIPS = 4
+"""A reply may be late by this multiple of the round trips' jitter: at least `DUE_MINIMUM_S`, at most one interval."""
+
 WINDOW = 128
 LOSSY_AT = 13
 LOSSY_UNTIL = 6
-"""A path is lossy from so many losses in the window on, a tenth of it, until there are not more than that any more."""
+"""A path is lossy from `LOSSY_AT` losses in the window, a tenth of it, until it is back at `LOSSY_UNTIL`."""
 
 SILENCE = 20
-"""So many in a row without an answer are a silence, also on a lossy path: with every other question lost that many are
-missed once in a million."""
+"""Overdue replies in a row that mean failure even on a lossy path: at 50 % loss, a chance of one in a million."""
 
 OUTAGE = 10
-"""A run of so many is an outage that is over, and no loss here and there."""
+"""A run of this many lost probes was an outage, and does not count towards the loss rate."""
 
 SILENT_INTERVALS = 10
-"""Without a question for this many intervals the window is too old to say anything."""
+"""If no probe was sent for this many intervals, the window is too old to judge by."""
 
-
-@dataclass
-class _Question:
-    number: int
-    sent: float
-    due: float
-    answered: bool = False
+_STALL_INTERVALS = 2.5
+"""A longer pause between probes means that this process was stalled; replies waited in its socket meanwhile."""
 
 
 @dataclass(frozen=True)
 class WindowWord:
-    """The window's result at one instant.
-
-    ``missed`` and ``good``: the newest run of due questions without an answer (at most :data:`WINDOW`), or of questions
-    with one (counted up to :data:`PROBE_SETTLED_AFTER`). ``settled``: so many in a row were answered, if need be late.
-    ``last_answered_s``: when the newest answer came, None if there was none yet. ``round_trip_s``: smoothed, None
-    without an answer. ``lossy``: a tenth of them and more are lost here and there, so that the newest run without an
-    answer does not mean yet that nothing passes.
-    """
+    """A path's health, loss and round-trip statistics at one instant, computed from its recent probes."""
 
     word: Word
     missed: int
+    """Overdue replies since the last one that arrived, at most `WINDOW`."""
     good: int
+    """Replies in a row, counted up to `PROBE_SETTLED_AFTER`."""
     settled: bool
+    """Whether `PROBE_SETTLED_AFTER` replies arrived since the last outage or heavy loss. Light loss is tolerated."""
     last_answered_s: float | None
     round_trip_s: float | None
+    """Smoothed; None before the first reply."""
     lossy: bool = False
+    """A tenth of the probes or more are lost, so a short silence does not mean that the path is down."""
+    jitter_s: float = 0.0
+    loss: float = 0.0
+    """Share of the window's probes that were lost, outages excluded."""
 
 
 def following(now: float, interval_s: float, phase_s: float) -> float:
-    """When the next question goes, half an interval from now at least: all with one phase ask at one time."""
+    """Return the time of the next probe, at least half an interval from now.
+
+    Probers with the same phase send together.
+    """
     return (floor((now - phase_s) / interval_s + 0.5) + 1) * interval_s + phase_s
 
 
-class ProbeWindow:
-    """The last :data:`WINDOW` questions to one destination."""
+def tolerance_s(jitter_s: float, interval_s: float) -> float:
+    """Return the seconds by which a probe's round trip may exceed the previous one before its reply is overdue."""
+    return min(interval_s, max(DUE_MINIMUM_S, DUE_ROUND_TRIPS * jitter_s))
 
-    def __init__(self, interval_s: float) -> None:
-        """`interval_s`: the intended distance of questions, and the latest moment at which an answer is due."""
+
+class ProbeWindow:
+    """Tracks the last `WINDOW` probes to one destination and derives the path's health from their replies."""
+
+    def __init__(self, interval_s: float, first_reply_s: float = 0.0) -> None:
+        """Create an empty probe history.
+
+        `first_reply_s` is the reply timeout while the round-trip time is unknown; it is raised to at least one
+        interval.
+        """
         self._interval_s = interval_s
-        self._questions: deque[_Question] = deque(maxlen=WINDOW)
-        self._open: list[_Question] = []
-        """Those of them without an answer, in order."""
-        self._round_trip_s: float | None = None
+        self._timeout_s = max(first_reply_s, interval_s)
+        self.delay = Delay(interval_s)
+        self._numbers: deque[int] = deque(maxlen=WINDOW)
+        self._pending: dict[int, float] = {}
+        """Send times of the probes after the newest answered one, in order."""
+        self._lost: set[int] = set()
+        self._last_sent_s = self._resumed_s = -inf
         self._last_answered_s: float | None = None
+        self._good = self._steady = 0
         self._lossy = False
 
     def sent(self, number: int, now: float) -> float:
-        """Question `number` left (or could not leave: it stays unanswered). Returns when its answer is due.
-
-        Numbers must rise.
-        """
-        if self._questions and number <= self._questions[-1].number:
-            raise ValueError(f"question {number} after {self._questions[-1].number}: numbers must rise")
-        due = now + self._patience_s()
-        if self._open and len(self._questions) == WINDOW and self._open[0] is self._questions[0]:
-            del self._open[0]
-        question = _Question(number, now, due)
-        self._questions.append(question)
-        self._open.append(question)
-        return due
+        """Record probe `number`, even if sending failed, and return when its reply is due. Numbers must increase."""
+        if self._numbers and number <= self._numbers[-1]:
+            raise ValueError(f"probe {number} after {self._numbers[-1]}: numbers must rise")
+        if len(self._numbers) == WINDOW:
+            self._pending.pop(self._numbers[0], None)
+            self._lost.discard(self._numbers[0])
+        if self._stalled(now):
+            self._resumed_s = now
+        self._numbers.append(number)
+        self._pending[number] = self._last_sent_s = now
+        return now + self._timeout_s
 
     def answered(self, number: int, now: float) -> bool:
-        """An answer to `number` came, also when it came late; false for an unknown or repeated one."""
-        for index, question in enumerate(self._open):
-            if question.number == number:
-                del self._open[index]
-                question.answered = True
-                self._last_answered_s = now
-                self._smooth(now - question.sent)
-                return True
-        return False
+        """Record the reply to probe `number`, however late. Returns False for an unknown or duplicate reply."""
+        if number in self._lost:  # reordered, not lost
+            self._lost.remove(number)
+            return True
+        sent_s = self._pending.pop(number, None)
+        if sent_s is None:
+            return False
+        if skipped := [older for older in self._pending if older < number]:
+            for older in skipped:
+                del self._pending[older]
+            if len(skipped) < OUTAGE and self._last_answered_s is not None:
+                self._lost.update(skipped)
+            self._good = 0
+        if len(skipped) >= PROBE_UNFIT_AFTER or len(self._lost) > LOSSY_UNTIL:
+            self._steady = 0
+        self._good += 1
+        self._steady += 1
+        self._last_answered_s = now
+        if sent_s >= self._resumed_s and not self._stalled(now):
+            self.delay.sample(now - sent_s, now)
+            self._timeout_s = now - sent_s + tolerance_s(self.delay.jitter_s, self._interval_s)
+        return True
 
     @property
     def unanswered(self) -> bool:
-        """Whether the newest question has no answer, be it due or not."""
-        return bool(self._open) and self._open[-1] is self._questions[-1]
+        """Whether the most recently sent probe is still unanswered, even if it has not timed out yet."""
+        return bool(self._pending)
+
+    @property
+    def losses(self) -> int:
+        """The number of lost probes among the last `WINDOW`, excluding runs of `OUTAGE` or more consecutive losses."""
+        return len(self._lost)
+
+    def overdue(self, now: float) -> int:
+        """Return how many of the probes sent after the last answered one are past their reply timeout."""
+        return sum(sent_s + self._timeout_s <= now for sent_s in self._pending.values()) if self._pending else 0
+
+    def next_due(self, now: float) -> float | None:
+        """Return when the next outstanding probe times out, or None if no probe is still within its timeout."""
+        return next((due for sent_s in self._pending.values() if (due := sent_s + self._timeout_s) > now), None)
 
     def evaluate(self, now: float) -> WindowWord:
-        """The judgement at this instant.
+        """Return the path's health and probe statistics at time `now`.
 
-        Only questions that are answered or due count. *failing*: the last two are unanswered; *doubtful*: the last one
-        is; *unknown*: there is none, or nobody has asked for a while (we were frozen or held up: our fault, not the
-        path's).
+        *doubtful*: one reply is overdue; *failing*: two or more are; *unknown*: none was due yet, or this process has
+        not sent probes for a while, which is no fault of the path.
         """
-        missed, good = self._newest_run(now)
+        missed = self.overdue(now)
         word: Word = "passing"
-        if not (missed or good) or now - self._questions[-1].sent > SILENT_INTERVALS * self._interval_s:
+        if not (missed or self._good) or now - self._last_sent_s > SILENT_INTERVALS * self._interval_s:
             word = "unknown"
         elif missed >= FAILING_AFTER:
             word = "failing"
         elif missed:
             word = "doubtful"
-        settled = word in ("passing", "doubtful") and self._settled(now)
-        self._lossy = missed < SILENCE and self._loses()
-        return WindowWord(word, missed, good, settled, self._last_answered_s, self._round_trip_s, self._lossy)
-
-    def _loses(self) -> bool:
-        """Whether many were lost here and there: between answers, and not all together."""
-        if len(self._open) <= LOSSY_UNTIL:  # as nearly always
-            return False
-        lost = run = 0
-        for question in self._questions:
-            if not question.answered:
-                run += 1
-                continue
-            lost += run if run < OUTAGE else 0
-            run = 0
-        return lost > LOSSY_UNTIL if self._lossy else lost >= LOSSY_AT
-
-    def _newest_run(self, now: float) -> tuple[int, int]:
-        """(missed, good); one of them is 0."""
-        if not any(question.due <= now for question in self._open):  # as nearly always
-            return 0, min(len(self._questions) - len(self._open), PROBE_SETTLED_AFTER)
-        missed = good = 0
-        for question in reversed(self._questions):
-            if question.answered:
-                if missed or good == PROBE_SETTLED_AFTER:
-                    break
-                good += 1
-            elif question.due <= now:
-                if good:
-                    break
-                missed += 1
-        return missed, good
-
-    def _settled(self, now: float) -> bool:
-        """Whether the newest questions were all answered, late or not; one is lost an interval after it left."""
-        lost = [question.number for question in self._open if question.sent + self._interval_s <= now]
-        if not lost:
-            return len(self._questions) - len(self._open) >= PROBE_SETTLED_AFTER
-        return (
-            sum(question.answered for question in self._questions if question.number > lost[-1]) >= PROBE_SETTLED_AFTER
+        self._lossy = missed < SILENCE and (self.losses > LOSSY_UNTIL if self._lossy else self.losses >= LOSSY_AT)
+        return WindowWord(
+            word=word,
+            missed=missed,
+            good=0 if missed else min(self._good, PROBE_SETTLED_AFTER),
+            settled=word in ("passing", "doubtful") and self.steady,
+            last_answered_s=self._last_answered_s,
+            round_trip_s=self.delay.smoothed_s,
+            lossy=self._lossy,
+            jitter_s=self.delay.jitter_s,
+            loss=self.losses / max(len(self._numbers) - len(self._pending), 1),
         )
 
-    def _patience_s(self) -> float:
-        if self._round_trip_s is None:
-            return self._interval_s
-        return min(self._interval_s, max(DUE_MINIMUM_S, DUE_ROUND_TRIPS * self._round_trip_s))
+    @property
+    def steady(self) -> bool:
+        """Whether the path is stable: `PROBE_SETTLED_AFTER` probe replies have arrived without outage or heavy loss.
 
-    def _smooth(self, sample_s: float) -> None:
-        # The usual gain of 1/8 (RFC 6298): one late answer must not double the patience.
-        previous = self._round_trip_s
-        self._round_trip_s = sample_s if previous is None else previous + (sample_s - previous) / 8
+        The value is updated only when a reply arrives.
+        """
+        return self._steady >= PROBE_SETTLED_AFTER
+
+    def _stalled(self, now: float) -> bool:
+        return now - self._last_sent_s > _STALL_INTERVALS * self._interval_s

@@ -1,1 +1,1 @@
-"""Links, addresses, routes and rules: read, written, and told of when they change."""
+"""Reads, writes and monitors links, addresses, routes and rules over rtnetlink."""

@@ -1,12 +1,12 @@
-"""Changes of one routing table, told at once, from inside the netlink reader.
+"""Monitors one routing table and delivers its changes synchronously from the netlink reader.
 
-This is the hot path of a failover: the kernel's message is read, parsed and handed to the callback in one go, with no
-await and no other task in between. What the kernel does not say is filled in here: when an interface goes down or
-disappears, or loses its address, its IPv4 routes are dropped *without* RTM_DELROUTE.
+This is the failover hot path: nothing is awaited between reading a message and the callback. Missing events are
+synthesised: when an interface goes down, disappears or loses its address, the kernel drops its IPv4 routes *without*
+RTM_DELROUTE.
 
-An IPv6 route that BIRD replaces is deleted and added again (its sources, sysdep/linux/netlink.c: the kernel's own
-replacement of IPv6 routes was not to be relied on). So the end of an IPv6 route is told a moment late, and not at all
-when the route is back by then. Sessions are judged by IPv4 routes, which are replaced in one step.
+BIRD replaces an IPv6 route by deleting and re-adding it, as the kernel's IPv6 replace was unreliable (BIRD's
+sysdep/linux/netlink.c). So an IPv6 deletion is delayed briefly and dropped if the route returns. Session state uses
+IPv4 routes, which are replaced atomically.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from dataplane.rtnetlink.wire import (
 _SOL_NETLINK = 270
 _NETLINK_ADD_MEMBERSHIP, _NETLINK_GET_STRICT_CHK = 1, 12
 _SO_RCVBUFFORCE = 33
-_AT_ONCE = 8
+_BATCH = 8
 _DATAGRAM_BYTES = 1 << 17
 _NETLINK_ROUTE = 0
 REPLACED_WITHIN_S = 0.02
@@ -44,7 +44,10 @@ REPLACED_WITHIN_S = 0.02
 
 @dataclass(frozen=True)
 class RouteChange:
-    """A route that appeared, was replaced (``added``) or went away. ``device`` None when it has none or is unknown."""
+    """A route event. ``added`` is true for a new or replaced route, and false for a deleted one.
+
+    ``device`` is the output interface, or None if it is unknown or the route has none.
+    """
 
     prefix: str
     table: int
@@ -54,13 +57,13 @@ class RouteChange:
 
 
 @dataclass(frozen=True)
-class _Known:
+class _NextHop:
     index: int
     via: str | None
 
 
 class RouteEvents:
-    """Follows one table. Start it once; it survives overruns by opening again and reading the table anew."""
+    """Monitors one routing table. Start it once; after an overrun it reopens its socket and resyncs."""
 
     def __init__(
         self,
@@ -70,10 +73,9 @@ class RouteEvents:
         namespace: str | None = None,
         rcvbuf_bytes: int = 1 << 26,
     ) -> None:
-        """`on_route` and `on_resync` must not block and must not raise.
+        """Set up a monitor that calls `on_route` for each change in `table`. Callbacks must not block or raise.
 
-        `on_resync` is called after each complete reading of the table (the first one too); the differences to what was
-        known before have been told through `on_route` by then.
+        `on_resync` is called after each full dump, including the first, once `on_route` has received the differences.
         """
         self._table = table
         self._on_route = on_route
@@ -81,15 +83,15 @@ class RouteEvents:
         self._namespace = namespace
         self._rcvbuf_bytes = rcvbuf_bytes
         self._socket: socket.socket | None = None
-        self._known: dict[str, _Known] = {}
+        self._routes: dict[str, _NextHop] = {}
         self._names: dict[int, str] = {}
         self._sequence = 0
         self._pending: list[bytes] = []
-        self._ending: dict[str, asyncio.TimerHandle] = {}
-        """IPv6 routes that were deleted a moment ago."""
-        self._fresh: dict[str, _Known] | None = None
+        self._deletions: dict[str, asyncio.TimerHandle] = {}
+        """Timers of the delayed IPv6 deletions, by prefix."""
+        self._dumped: dict[str, _NextHop] | None = None
         self._dump_again = False
-        self._in_step = asyncio.Event()
+        self._synced = asyncio.Event()
         self._broken = asyncio.Event()
         self._cause: KernelRefused | None = None
         self.overruns = 0
@@ -97,59 +99,59 @@ class RouteEvents:
 
     @property
     def routes(self) -> dict[str, RouteChange]:
-        """The table as known now, by prefix."""
-        return {prefix: self._change(prefix, known, added=True) for prefix, known in self._known.items()}
+        """The routes currently known to be in the monitored routing table, by prefix."""
+        return {prefix: self._change(prefix, hop, added=True) for prefix, hop in self._routes.items()}
 
     def device(self, prefix: str) -> str:
-        """The interface that the route for exactly this prefix leads through; empty when there is none."""
-        known = self._known.get(prefix)
-        return self._names.get(known.index, "") if known else ""
+        """Return the output interface of the route for exactly this prefix, or "" if there is none."""
+        hop = self._routes.get(prefix)
+        return self._names.get(hop.index, "") if hop else ""
 
     async def start(self, deadline_s: float = 5.0) -> None:
-        """Subscribe and read the table once. Raises KernelRefused, or KernelTimeout when the reading takes too long."""
+        """Subscribe to route events and wait for the first table dump. Raises KernelRefused or KernelTimeout."""
         self._open()
         await self.in_step(deadline_s)
 
     async def in_step(self, deadline_s: float = 5.0) -> None:
-        """Wait until no reading of the table is under way. Raises KernelTimeout."""
+        """Wait until any running dump of the routing table has completed. Raises KernelTimeout."""
         try:
             async with asyncio.timeout(deadline_s):
-                await self._in_step.wait()
+                await self._synced.wait()
         except TimeoutError as error:
             raise KernelTimeout(f"reading routes of table {self._table}", deadline_s) from error
 
     async def until_broken(self) -> None:
-        """Wait for the day on which the reader can't go on, and raise why: for the task group that it belongs to."""
+        """Wait until the netlink socket fails permanently, then raise that error in the calling task."""
         await self._broken.wait()
         assert self._cause is not None
         raise self._cause
 
     def resync(self) -> None:
-        """Read the whole table again; `on_resync` tells when it is done."""
-        if self._fresh is not None:
+        """Start a full dump of the table. `on_resync` is called when it completes."""
+        if self._dumped is not None:
             self._dump_again = True
         else:
             self._begin_dump()
 
     def poll(self) -> None:
-        """Take in, now, what the kernel has already told; for a caller that decides between two turns of the loop."""
-        while self._socket is not None and self._take_in():
+        """Process all queued events now, without waiting for the event loop."""
+        while self._socket is not None and self._read_datagram():
             pass
 
     def close(self) -> None:
-        """Stop following; nothing is called after this."""
+        """Stop monitoring. No callback runs afterwards."""
         if self._socket is not None:
-            self._forget_endings()
+            self._cancel_deletions()
             self._readable.close()
             self._socket.close()
             self._socket = None
 
     def _open(self) -> None:
-        with ExitStack() as unless_it_goes_well:
+        with ExitStack() as on_error:
             try:
                 with entered(self._namespace):
                     sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_ROUTE)
-                unless_it_goes_well.callback(sock.close)
+                on_error.callback(sock.close)
                 sock.setblocking(False)
                 sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, self._rcvbuf_bytes)
                 sock.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
@@ -159,29 +161,29 @@ class RouteEvents:
             except OSError as error:
                 raise KernelRefused(error.errno or 0, "to subscribe to route events") from error
             self._readable = Readable(sock.fileno(), self._on_readable)
-            unless_it_goes_well.pop_all()
+            on_error.pop_all()
         self._socket = sock
         self._begin_dump()
 
     def _reopen(self) -> None:
         self.overruns += 1
         self.close()
-        self._fresh = None
+        self._dumped = None
         try:
             self._open()
         except KernelRefused as error:
-            self._break(error)
+            self._fail(error)
 
-    def _break(self, cause: KernelRefused) -> None:
-        """Keep an error for whoever waits in :meth:`until_broken`: nobody awaits a reader's callback."""
+    def _fail(self, cause: KernelRefused) -> None:
+        """Stop monitoring routes and make :meth:`until_broken` raise `cause`, which a reader callback cannot raise."""
         self.close()
         self._cause = cause
         self._broken.set()
 
     def _begin_dump(self) -> None:
-        """Ask for links, then each family's routes, one after the other: the kernel serves one dump per socket."""
-        self._in_step.clear()
-        self._fresh = {}
+        """Start netlink dumps of links, IPv4 routes and IPv6 routes, in turn: a socket serves one dump at a time."""
+        self._synced.clear()
+        self._dumped = {}
         self._dump_again = False
         self._pending = []
         for what, family in ((RTM_GETROUTE, socket.AF_INET6), (RTM_GETROUTE, socket.AF_INET), (RTM_GETLINK, 0)):
@@ -194,16 +196,16 @@ class RouteEvents:
         self._socket.send(self._pending.pop())
 
     def _on_readable(self) -> None:
-        """Some messages, then the loop's turn: a session that ended must be acted upon before its last route is read.
+        """Read a few datagrams, then yield to the event loop, which calls again if more are queued.
 
-        It takes the routes of a thousand pools with it. What is still waiting makes the loop call again.
+        A failed session may withdraw a thousand routes, and the failover must start before they are all read.
         """
-        for _ in range(_AT_ONCE):
-            if self._socket is None or not self._take_in():
+        for _ in range(_BATCH):
+            if self._socket is None or not self._read_datagram():
                 return
 
-    def _take_in(self) -> bool:
-        """One datagram; whether there may be more."""
+    def _read_datagram(self) -> bool:
+        """Read one netlink datagram and handle its route, link and address events. Returns whether more may follow."""
         assert self._socket is not None
         try:
             data = self._socket.recv(_DATAGRAM_BYTES)
@@ -213,98 +215,98 @@ class RouteEvents:
             if error.errno == errno.ENOBUFS:
                 self._reopen()
             else:
-                self._break(KernelRefused(error.errno or 0, "to read route events"))
+                self._fail(KernelRefused(error.errno or 0, "to read route events"))
             return False
         for message in parse(data):
-            self._take(message)
+            self._handle(message)
         return True
 
-    def _take(self, message: Message) -> None:
+    def _handle(self, message: Message) -> None:
         match message:
             case RouteMessage():
                 if message.table == self._table:
-                    self._take_route(message)
+                    self._handle_route(message)
             case LinkMessage():
-                self._take_link(message)
+                self._handle_link(message)
             case AddressRemoved():
-                # Which routes went with it is not said, and for IPv4 nothing else is: look.
-                if any(known.index == message.index for known in self._known.values()):
+                # The kernel sends no events for the IPv4 routes that it drops with an address.
+                if any(hop.index == message.index for hop in self._routes.values()):
                     self.resync()
             case DumpDone():
-                self._take_done(message)
+                self._handle_done(message)
 
-    def _take_route(self, message: RouteMessage) -> None:
-        known = _Known(message.index, message.via)
-        answers_dump = message.sequence != 0 and self._fresh is not None
-        if self._fresh is not None:
+    def _handle_route(self, message: RouteMessage) -> None:
+        hop = _NextHop(message.index, message.via)
+        from_dump = message.sequence != 0 and self._dumped is not None
+        if self._dumped is not None:
             if message.added:
-                self._fresh[message.prefix] = known
+                self._dumped[message.prefix] = hop
             else:
-                self._fresh.pop(message.prefix, None)
-        if answers_dump:
+                self._dumped.pop(message.prefix, None)
+        if from_dump:
             return
         if message.added:
-            self._add(message.prefix, known)
-        elif message.prefix in self._known and ":" in message.prefix:
-            self._end_later(message.prefix)
-        elif message.prefix in self._known:
+            self._add(message.prefix, hop)
+        elif message.prefix in self._routes and ":" in message.prefix:
+            self._remove_later(message.prefix)
+        elif message.prefix in self._routes:
             self._remove(message.prefix)
 
-    def _end_later(self, prefix: str) -> None:
-        if prefix not in self._ending:
+    def _remove_later(self, prefix: str) -> None:
+        if prefix not in self._deletions:
             loop = asyncio.get_running_loop()
-            self._ending[prefix] = loop.call_later(REPLACED_WITHIN_S, self._remove, prefix)
+            self._deletions[prefix] = loop.call_later(REPLACED_WITHIN_S, self._remove, prefix)
 
-    def _forget_endings(self, *prefixes: str) -> None:
-        """These, or all, are not about to end: they are back, or gone already."""
-        for prefix in prefixes or tuple(self._ending):
-            timer = self._ending.pop(prefix, None)
+    def _cancel_deletions(self, *prefixes: str) -> None:
+        """Cancel the timers that would report these prefixes' routes as deleted; all timers if no prefix is given."""
+        for prefix in prefixes or tuple(self._deletions):
+            timer = self._deletions.pop(prefix, None)
             if timer is not None:
                 timer.cancel()
 
-    def _take_link(self, message: LinkMessage) -> None:
+    def _handle_link(self, message: LinkMessage) -> None:
         if message.name:
             self._names[message.index] = message.name
         if not message.usable:
-            # Told per route and synchronously: a tunnel that vanished is a session that is down.
-            lost = [prefix for prefix, known in self._known.items() if known.index == message.index]
+            # Report each route as removed right away: a lost tunnel means that its session is down.
+            lost = [prefix for prefix, hop in self._routes.items() if hop.index == message.index]
             for prefix in lost:
                 self._remove(prefix)
-            if self._fresh is not None:
-                self._fresh = {p: known for p, known in self._fresh.items() if known.index != message.index}
+            if self._dumped is not None:
+                self._dumped = {p: hop for p, hop in self._dumped.items() if hop.index != message.index}
         if message.gone:
             self._names.pop(message.index, None)
 
-    def _take_done(self, message: DumpDone) -> None:
-        if self._fresh is None:
+    def _handle_done(self, message: DumpDone) -> None:
+        if self._dumped is None:
             return
-        if message.error not in (0, errno.ENOENT):  # no such table: nobody has put a route there yet
+        if message.error not in (0, errno.ENOENT):  # ENOENT: the table has never had a route
             self._begin_dump()
             return
         if self._pending:
             self._next_dump()
             return
-        fresh, self._fresh = self._fresh, None
-        for prefix in [prefix for prefix in self._known if prefix not in fresh]:
+        dumped, self._dumped = self._dumped, None
+        for prefix in [prefix for prefix in self._routes if prefix not in dumped]:
             self._remove(prefix)
-        for prefix, known in fresh.items():
-            if self._known.get(prefix) != known:
-                self._add(prefix, known)
+        for prefix, hop in dumped.items():
+            if self._routes.get(prefix) != hop:
+                self._add(prefix, hop)
         if self._dump_again:
             self._begin_dump()
             return
-        self._in_step.set()
+        self._synced.set()
         self._on_resync()
 
-    def _add(self, prefix: str, known: _Known) -> None:
-        self._forget_endings(prefix)
-        self._known[prefix] = known
-        self._on_route(self._change(prefix, known, added=True))
+    def _add(self, prefix: str, hop: _NextHop) -> None:
+        self._cancel_deletions(prefix)
+        self._routes[prefix] = hop
+        self._on_route(self._change(prefix, hop, added=True))
 
     def _remove(self, prefix: str) -> None:
-        self._forget_endings(prefix)
-        known = self._known.pop(prefix)
-        self._on_route(self._change(prefix, known, added=False))
+        self._cancel_deletions(prefix)
+        hop = self._routes.pop(prefix)
+        self._on_route(self._change(prefix, hop, added=False))
 
-    def _change(self, prefix: str, known: _Known, *, added: bool) -> RouteChange:
-        return RouteChange(prefix, self._table, added, self._names.get(known.index), known.via)
+    def _change(self, prefix: str, hop: _NextHop, *, added: bool) -> RouteChange:
+        return RouteChange(prefix, self._table, added, self._names.get(hop.index), hop.via)

@@ -1,9 +1,8 @@
-"""Links, addresses, routes and rules over one rtnetlink socket that is kept open.
+"""Manages links, addresses, routes and rules over persistent rtnetlink sockets.
 
-Built on pyroute2's asyncio classes, with what they would get wrong pinned down: dumps are filtered by the kernel
-(strict checking), because a full BGP table parsed in Python would stall the event loop for seconds, and sockets in
-other namespaces are opened by us. For speed :mod:`dataplane.rtnetlink.route_writer` writes routes, and all reading is
-:mod:`dataplane.rtnetlink.reader`'s.
+It uses pyroute2's asyncio classes with two precautions. Strict checking makes the kernel filter dumps, since parsing a
+full BGP table in Python would stall the event loop for seconds. And we enter other namespaces ourselves. For speed,
+:mod:`dataplane.rtnetlink.route_writer` writes routes and :mod:`dataplane.rtnetlink.reader` does all reading.
 """
 
 import asyncio
@@ -33,7 +32,7 @@ from dataplane.diff import (
     SetLink,
 )
 from dataplane.errors import Conflict, KernelError, KernelRefused, KernelTimeout
-from dataplane.host.aside import aside
+from dataplane.host.loop_thread import aside
 from dataplane.host.namespace import entered, opened
 from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN, Address, KernelState, Link, Route
 from dataplane.rtnetlink.reader import RtnetlinkReader
@@ -46,14 +45,14 @@ DEADLINE_S = 2.0
 
 _ABSENT = frozenset({errno.ENOENT, errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL})
 _IFA_F_NODAD = 0x02
-_FOR_GOOD = 0xFFFFFFFF
+_FOREVER = 0xFFFFFFFF
 _TABLE_LOCAL, _EXPECTED_S = 255, 2
-"""The kernel's table of its own addresses, and how long a route in it lasts for one that is about to come."""
+"""The kernel's local table, and the lifetime of the temporary local route that `expect` adds."""
 _LINK_LOCAL = ip_network("fe80::/10")
 
 
 class Netlink:
-    """One namespace's rtnetlink. Not for several tasks at once in the sense of order: calls are served as they come."""
+    """The rtnetlink client of one namespace. It guarantees no order between calls from concurrent tasks."""
 
     def __init__(
         self,
@@ -61,7 +60,10 @@ class Netlink:
         deadline_s: float = DEADLINE_S,
         make_link: Callable[[Link], Awaitable[None]] | None = None,
     ) -> None:
-        """`make_link` performs :class:`~dataplane.diff.CreateLink`, which rtnetlink alone can't do for WireGuard."""
+        """Set up an rtnetlink client whose sockets open on first use.
+
+        `make_link` performs :class:`~dataplane.diff.CreateLink`, which rtnetlink alone can't do for WireGuard.
+        """
         self._namespace = namespace
         self._deadline_s = deadline_s
         self._make_link = make_link
@@ -69,7 +71,7 @@ class Netlink:
         self._writer, self._reader = RouteWriter(namespace), RtnetlinkReader(namespace)
 
     async def read(self, tables: Iterable[int]) -> KernelState:
-        """Links, addresses, all rules, and the routes of these tables.
+        """Return the namespace's links, addresses and policy rules, and the routes in `tables`.
 
         Of the main table only routes with our protocol are read: it may hold a full BGP table. A foreign route in the
         place of ours is then refused by the kernel when ours is added.
@@ -87,38 +89,38 @@ class Netlink:
         )
 
     async def link(self, name: str) -> Link | None:
-        """The interface of this name, or None."""
+        """Return the network interface with this name, or None if it does not exist."""
         return next((link for link in self._reader.read_links().values() if link.name == name), None)
 
     async def routes(self, table: int, protocol: int = 0) -> frozenset[Route]:
-        """All routes of a table; only those of one protocol unless it is 0. The kernel does the filtering."""
+        """Return the routes in `table`, filtered in the kernel by route protocol number unless `protocol` is 0."""
         return self._reader.read(table, protocol)
 
     async def apply(self, ops: Iterable[Op]) -> None:
-        """Perform these operations in order; what is not about links, addresses, routes or rules is a TypeError.
+        """Apply link, address, route and rule operations in order. Any other operation raises TypeError.
 
-        Taking away what is already gone is no error. Raises KernelRefused at the first that fails, KernelTimeout when
-        there was no answer; those before it are done.
+        Deleting an absent object succeeds. The first failure raises KernelRefused or KernelTimeout; earlier operations
+        stay applied.
         """
         for op in ops:
             await self._perform(op)
 
     async def change_routes(self, ops: Sequence[RouteOp]) -> None:
-        """All of these routes and rules at once, in order, many in one call; one that fails keeps no other back.
+        """Apply route and rule operations in order as a batch, without yielding to the event loop.
 
-        Raises Conflict or KernelRefused for the first that failed: which others are done has to be read back. Nothing
-        in it waits: when the first step of this coroutine is over, the kernel has them.
+        A failure does not stop the others. The first one raises Conflict or KernelRefused, and the caller must then
+        read the state back.
         """
         try:
             self._writer.write_all([_change(op) for op in ops])
         except KernelRefused as error:
             if error.errno != errno.EEXIST:
                 raise
-            assert isinstance(error.op, Attempt) and isinstance(error.op.what, Route)  # a rule that is there is fine
+            assert isinstance(error.op, Attempt) and isinstance(error.op.what, Route)  # EEXIST is ignored for rules
             route = error.op.what
             raise Conflict(
                 (
-                    f"route {route.prefix} in table {route.table} was made by somebody else: "
+                    f"route {route.prefix} in table {route.table} belongs to another program: "
                     f"remove it, or choose another table",
                 )
             ) from error
@@ -134,7 +136,7 @@ class Netlink:
         await self._call(f"create {kind} interface {name}", lambda ip: ip.link("add", ifname=name, kind=kind))
 
     async def create_veth(self, link: Link, peer: str, peer_namespace: str | None = None) -> None:
-        """Make a veth pair; the peer is born in `peer_namespace` (name), or beside the link."""
+        """Create a veth pair, with the peer in `peer_namespace` if given."""
         peer_spec: dict[str, object] = {"ifname": peer}
         with ExitStack() as stack:
             if peer_namespace is not None:
@@ -183,7 +185,7 @@ class Netlink:
         if interface.version == 6:
             fields["family"] = socket.AF_INET6
             if verb == "add":
-                fields["flags"] = _IFA_F_NODAD  # a tunnel has nobody to collide with, and DAD costs a second
+                fields["flags"] = _IFA_F_NODAD  # duplicates cannot occur on a tunnel, and DAD takes a second
         await self._call(
             f"{verb} {address}",
             lambda ip: ip.addr(verb, index=self._index(address.device), **fields),
@@ -192,33 +194,34 @@ class Netlink:
         )
 
     async def lend(self, address: Address, seconds: int | None) -> bool:
-        """Give an interface an address for that many seconds from now, or for good; also where it has it already.
+        """Add or refresh an address with a lifetime of `seconds`; None makes it permanent.
 
-        False for an interface that is not there: neither are its sessions. Raises KernelRefused, KernelTimeout.
+        Returns False if the interface does not exist. Raises KernelRefused or KernelTimeout.
         """
-        interface, lifetime = ip_interface(address.cidr), _FOR_GOOD if seconds is None else seconds
+        interface, lifetime = ip_interface(address.cidr), _FOREVER if seconds is None else seconds
         prefix = {"address": str(interface.ip), "prefixlen": interface.network.prefixlen}
         fields = {**prefix, "preferred": lifetime, "valid": lifetime}
         if interface.version == 6:
-            fields["flags"] = _IFA_F_NODAD  # whoever had it before may have it a moment longer
+            fields["flags"] = _IFA_F_NODAD  # the previous holder may still have the address briefly
+            fields["preferred"] = 0  # or the host would choose it as the source of its own connections (RFC 6724)
         return await self._call(
-            f"lend {address}",
+            f"set lifetime of {address}",
             lambda ip: ip.addr("replace", index=self._index(address.device), **fields),
             absent_is_fine=True,
         )
 
     async def expect(self, address: Address) -> None:
-        """Have what comes for an IPv6 address delivered here for two seconds: before it is lent first, under traffic.
+        """Add a local route, valid for two seconds, for an IPv6 address that is about to be added while traffic flows.
 
-        The kernel sends from such an address at once, and has its own route to it a moment later. The answer of the
-        first neighbour that it asks would be lost, and it asks again after a second only (docs/decisions/0057).
-        Raises KernelRefused, KernelTimeout.
+        The kernel sends from a new address immediately, but adds its local route slightly later. Without this route,
+        the reply to the first neighbour solicitation is lost, and the retry takes a second. Raises KernelRefused or
+        KernelTimeout.
         """
         host = ip_interface(address.cidr).ip
         fields: dict[str, object] = {"dst": str(host), "dst_len": 128, "family": socket.AF_INET6, "type": "local"}
         fields |= {"table": _TABLE_LOCAL, "priority": 1, "proto": ROUTE_PROTOCOL}
         await self._call(
-            f"expect {address}",
+            f"add local route for {address}",
             lambda ip: ip.route(
                 "replace", oif=self._index(address.device), RTA_EXPIRES=struct.pack("=I", _EXPECTED_S), **fields
             ),
@@ -233,7 +236,7 @@ class Netlink:
         # pyroute2 would fork this process to open a socket elsewhere, and would make a namespace that does not exist.
         with entered(self._namespace):
             ip = AsyncIPRoute(rcvbuf=RCVBUF_BYTES, strict_check=True)
-            assert ip.socket is not None  # it is this access that opens it
+            assert ip.socket is not None  # accessing the property opens the socket
         return ip
 
     def _index(self, name: str) -> int:
@@ -251,9 +254,10 @@ class Netlink:
         absent_is_fine: bool = False,
         present_is_fine: bool = False,
     ) -> bool:
-        """One exchange with the kernel: deadline, our errors, and a fresh socket after an overrun.
+        """Run one pyroute2 request with a timeout, translate its errors, and reset the socket after an overrun.
 
-        False where there was nothing to do.
+        Returns True on success, and False if the object is missing and `absent_is_fine` is set, or already exists and
+        `present_is_fine` is set.
         """
         try:
             await aside(self._exchange(exchange))
@@ -262,7 +266,7 @@ class Netlink:
                 return False
             raise KernelRefused(error.code, op, str(error.args[-1])) from error
         except TimeoutError as error:
-            await self.close()  # a late answer must not be taken for the next one's
+            await self.close()  # a late reply must not be matched to the next request
             raise KernelTimeout(op, self._deadline_s) from error
         except OSError as error:
             await self.close()

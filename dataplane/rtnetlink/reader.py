@@ -1,7 +1,7 @@
-"""Reading links, addresses, policy rules and one table's routes: filtered by the kernel, parsed by us.
+"""Reads links, addresses, policy rules and routes with kernel-side filtering and a minimal parser.
 
-A dump is served within the calls that ask for it, so nothing waits here; a general library's parser (40 microseconds a
-route, a millisecond a link) is the only cost to save, and with a thousand pools it is what a reading costs.
+The kernel serves dumps synchronously, so nothing blocks. With a thousand pools, a general parser (40 microseconds per
+route, a millisecond per link) would dominate the cost of a read.
 """
 
 import errno
@@ -9,12 +9,13 @@ import socket
 import struct
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import lru_cache
 
 from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.host.namespace import entered
 from dataplane.model import Address, Link, Route, RouteKind, Rule
-from dataplane.rtnetlink import segments
+from dataplane.rtnetlink import srv6
 from dataplane.rtnetlink.wire import (
     IFADDRMSG,
     IFINFOMSG,
@@ -47,13 +48,14 @@ _FRA_SUPPRESS_PREFIXLEN, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 14, 15, 16, 21
 _ALL = b"\xff\xff\xff\xff"
 _IFF_UP = 0x1
 _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_INFO_KIND = 3, 4, 18, 20, 1
+_IFLA_MASTER, _IFLA_INFO_DATA, _IFLA_VRF_TABLE = 10, 2, 1
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _TUN_KINDS = ("tun", "wireguard")
-_WHOLE = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
+_UNSPECIFIED = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
 
 
 class RtnetlinkReader:
-    """One namespace's socket for reading; opened at the first use, kept open."""
+    """Reads one namespace's links, addresses, rules and routes over a persistent socket, opened on first use."""
 
     def __init__(self, namespace: str | None = None) -> None:
         self._namespace = namespace
@@ -61,10 +63,10 @@ class RtnetlinkReader:
         self._sequence = 0
         self._routes: dict[tuple[int, int], tuple[list[bytes], dict[int, str | None], frozenset[Route]]] = {}
         self._rules: tuple[list[bytes], frozenset[Rule]] = ([], frozenset())
-        """What was read last, and what it said: of a thousand routes that are as they were no set is made anew."""
+        """Caches of the last raw dumps and their parsed results, so that an unchanged dump is not parsed again."""
 
     def read(self, table: int, protocol: int = 0) -> frozenset[Route]:
-        """All routes of a table, of both families; only those of one protocol unless it is 0.
+        """Return the IPv4 and IPv6 routes in `table`, filtered by route protocol number unless `protocol` is 0.
 
         Kinds that we never make (multicast, multipath and others) are left out. Raises KernelRefused with the kernel's
         errno; KernelTimeout when the table changes faster than it can be read.
@@ -72,51 +74,54 @@ class RtnetlinkReader:
         op = f"read routes of table {table}"
         names: dict[int, str | None] = {}
         with entered(self._namespace):
-            with self._asking(op):
+            with self._translating_errors(op):
                 messages = [
                     body
                     for family in (socket.AF_INET, socket.AF_INET6)
                     for body in self._dump(RTM_GETROUTE, family, table, protocol)
                 ]
-            before, called, routes = self._routes.get((table, protocol), ([], {}, frozenset()))
-            if messages != before or any(_name(index) != name for index, name in called.items()):
+            before, cached_names, routes = self._routes.get((table, protocol), ([], {}, frozenset()))
+            if messages != before or any(_name(index) != name for index, name in cached_names.items()):
                 found = [_named(body, names) for body in messages]
                 routes = frozenset(route for route in found if route is not None and route.table == table)
                 self._routes[table, protocol] = messages, names, routes
             return routes
 
     def read_rules(self) -> frozenset[Rule]:
-        """All policy rules of both families; parts that we never set (oif, tos and others) are not looked at.
+        """Return all IPv4 and IPv6 policy rules, ignoring selectors that bgplb never sets, such as oif and tos.
 
         Raises as `read` does.
         """
-        with self._asking("read rules"), entered(self._namespace):
-            messages = [body for family in _WHOLE for body in self._dump(RTM_GETRULE, family, 0, 0)]
+        with self._translating_errors("read rules"), entered(self._namespace):
+            messages = [body for family in _UNSPECIFIED for body in self._dump(RTM_GETRULE, family, 0, 0)]
         if messages != self._rules[0]:
             self._rules = messages, frozenset(_rule(body) for body in messages)
         return self._rules[1]
 
     def read_links(self) -> dict[int, Link]:
-        """All interfaces by their index. A TUN device counts as ``wireguard``: wireguard-go makes its interface of one.
+        """Return all interfaces by index. TUN devices count as ``wireguard``, since wireguard-go uses them.
 
         Raises as `read` does.
         """
-        with self._asking("read links"), entered(self._namespace):
-            return dict(_link(body) for body in self._dump(RTM_GETLINK, socket.AF_UNSPEC, 0, 0))
+        with self._translating_errors("read links"), entered(self._namespace):
+            found = [_link(body) for body in self._dump(RTM_GETLINK, socket.AF_UNSPEC, 0, 0)]
+        names = {index: link.name for index, link, _ in found}
+        return {index: replace(link, master=names.get(master, "")) if master else link for index, link, master in found}
 
     def read_addresses(self, links: Mapping[int, Link]) -> set[Address]:
-        """All IP addresses, the local end where a link is point to point; `links` gives the interfaces' names.
+        """Return all interface addresses (the local end on point-to-point links).
 
+        `links` maps interface indexes to links, and supplies the interface names.
         Raises as `read` does.
         """
-        with self._asking("read addresses"), entered(self._namespace):
-            messages = [body for family in _WHOLE for body in self._dump(RTM_GETADDR, family, 0, 0)]
+        with self._translating_errors("read addresses"), entered(self._namespace):
+            messages = [body for family in _UNSPECIFIED for body in self._dump(RTM_GETADDR, family, 0, 0)]
         found = (_address(body) for body in messages)
         return {Address(links[index].name if index in links else f"#{index}", cidr) for index, cidr in found}
 
     @contextmanager
-    def _asking(self, op: str) -> Iterator[None]:
-        """Errors of the socket as ours; it is closed then, since what is still in it answers nobody."""
+    def _translating_errors(self, op: str) -> Iterator[None]:
+        """Translate socket errors into KernelError, and close the socket to discard stale replies."""
         try:
             yield
         except BlockingIOError as error:
@@ -133,7 +138,7 @@ class RtnetlinkReader:
             self._socket = None
 
     def _dump(self, what: int, family: int, table: int, protocol: int) -> list[bytes]:
-        """One family's messages. A dump during which the table changed is not trusted: it is done again."""
+        """Dump one family's messages, retrying if a concurrent change interrupted the dump."""
         for _ in range(_ATTEMPTS):
             found = self._dump_once(what, family, table, protocol)
             if found is not None:
@@ -145,20 +150,20 @@ class RtnetlinkReader:
         self._sequence += 1
         sock.send(dump_request(what, family, self._sequence, table, protocol))
         found: list[bytes] = []
-        whole = True
+        consistent = True
         while True:
             data = sock.recv(_DATAGRAM_BYTES)
             for kind, flags, sequence, body in frames(data):
                 if sequence != self._sequence:
                     continue
-                whole = whole and not flags & _NLM_F_DUMP_INTR
+                consistent = consistent and not flags & _NLM_F_DUMP_INTR
                 if kind in (RTM_NEWLINK, RTM_NEWADDR, RTM_NEWROUTE, RTM_NEWRULE):
                     found.append(body)
                 elif kind in (NLMSG_DONE, NLMSG_ERROR):
                     code = -struct.unpack_from("=i", body)[0] if len(body) >= 4 else 0
-                    if code not in (0, errno.ENOENT):  # no such table: nobody has put a route there yet
+                    if code not in (0, errno.ENOENT):  # ENOENT: the table has never had a route
                         raise OSError(code, "dump refused")
-                    return found if whole else None
+                    return found if consistent else None
 
     def _open(self) -> socket.socket:
         if self._socket is None:
@@ -170,7 +175,7 @@ class RtnetlinkReader:
 
 
 def _named(body: bytes, names: dict[int, str | None]) -> Route | None:
-    """A route; `names` remembers what the interfaces of this reading are called."""
+    """Parse a route and resolve its interface name, using `names` as a cache."""
     number = _interface(body)
     if number and number not in names:
         names[number] = _name(number)
@@ -179,26 +184,26 @@ def _named(body: bytes, names: dict[int, str | None]) -> Route | None:
 
 @lru_cache(maxsize=16384)
 def _interface(body: bytes) -> int:
-    """The index of the interface that a unicast route names, 0 if none."""
+    """Return the output interface index in a unicast route message, or 0 if it has none or is not unicast."""
     _family, _length, _src, _tos, _table, _protocol, _scope, type_, _flags = RTMSG.unpack_from(body)
     index = dict(attributes(body, RTMSG.size)).get(_RTA_OIF)
-    # the kernel shows `lo` on IPv6 blackholes, which nobody asked for
+    # Ignore the `lo` that the kernel reports for IPv6 blackhole routes.
     return 0 if index is None or _KINDS.get(type_) != "unicast" else _number(index)
 
 
 @lru_cache(maxsize=16384)
 def _route(body: bytes, device: str | None) -> Route | None:
-    """Remembered, as rules are: there is one for each prefix, and they are read every few seconds."""
+    """Parse a route; None for kinds we never create. Cached, since each is reread every few seconds."""
     family, length, _src, _tos, table, protocol, _scope, type_, _flags = RTMSG.unpack_from(body)
     kind = _KINDS.get(type_)
-    if family not in _WHOLE or kind is None:
+    if family not in _UNSPECIFIED or kind is None:
         return None
     found = dict(attributes(body, RTMSG.size))
     gateway = found.get(_RTA_GATEWAY)
     if kind == "unicast" and gateway is None and _RTA_OIF not in found:
         return None
     return Route(
-        prefix=f"{_text(family, found.get(_RTA_DST)) or _WHOLE[family]}/{length}",
+        prefix=f"{_text(family, found.get(_RTA_DST)) or _UNSPECIFIED[family]}/{length}",
         table=_number(found[_RTA_TABLE]) if _RTA_TABLE in found else table,
         device=device,
         via=_text(family, gateway),
@@ -207,13 +212,13 @@ def _route(body: bytes, device: str | None) -> Route | None:
         kind=kind,
         source=_text(family, found.get(_RTA_PREFSRC)),
         metric=_number(found[_RTA_PRIORITY]) if _RTA_PRIORITY in found else None,
-        encap=segments.decode(found),
+        encap=srv6.decode(found),
     )
 
 
 @lru_cache(maxsize=16384)
 def _rule(body: bytes) -> Rule:
-    """Remembered: a gateway has one for each prefix, and they are read every few seconds."""
+    """Parse a policy rule. Cached, since a gateway has one per prefix and rereads them every few seconds."""
     family, to_length, source_length, _tos, table, _r1, _r2, _action, _flags = RTMSG.unpack_from(body)
     found = dict(attributes(body, RTMSG.size))
     source, to = _text(family, found.get(_FRA_SRC)), _text(family, found.get(_FRA_DST))
@@ -231,22 +236,26 @@ def _rule(body: bytes) -> Rule:
     )
 
 
-def _link(body: bytes) -> tuple[int, Link]:
+def _link(body: bytes) -> tuple[int, Link, int]:
+    """Parse a link message into (index, link, index of its master or 0)."""
     _family, _kind, index, flags, _change = IFINFOMSG.unpack_from(body)
     found = dict(attributes(body, IFINFOMSG.size))
-    kind = _string(dict(attributes(found.get(_IFLA_LINKINFO, b""), 0)).get(_IFLA_INFO_KIND))
+    info = dict(attributes(found.get(_IFLA_LINKINFO, b""), 0))
+    kind = _string(info.get(_IFLA_INFO_KIND))
+    vrf = dict(attributes(info.get(_IFLA_INFO_DATA, b""), 0)) if kind == "vrf" else {}
     link = Link(
         name=_string(found.get(_IFLA_IFNAME)),
         kind="wireguard" if kind in _TUN_KINDS else kind,
         mtu=_number(found[_IFLA_MTU]) if _IFLA_MTU in found else 0,
         alias=_string(found.get(_IFLA_IFALIAS)),
         up=bool(flags & _IFF_UP),
+        vrf_table=_number(vrf[_IFLA_VRF_TABLE]) if _IFLA_VRF_TABLE in vrf else 0,
     )
-    return index, link
+    return index, link, _number(found[_IFLA_MASTER]) if _IFLA_MASTER in found else 0
 
 
 def _address(body: bytes) -> tuple[int, str]:
-    """(index of the interface, address with prefix length)"""
+    """Parse an address message into (interface index, CIDR)."""
     family, length, _flags, _scope, index = IFADDRMSG.unpack_from(body)
     found = dict(attributes(body, IFADDRMSG.size))
     return index, f"{_text(family, found.get(_IFA_LOCAL, found.get(_IFA_ADDRESS)))}/{length}"

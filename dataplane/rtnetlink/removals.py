@@ -1,8 +1,7 @@
-"""Removals of what is ours from the kernel, by whatever hand, told at once: `ip route flush`, `nft flush ruleset`.
+"""Watches netlink for the deletion of bgplb's kernel objects, for example by `ip route flush` or `nft flush ruleset`.
 
-Only that something went is told, and who did it as far as the kernel knows. Whoever hears of it compares the kernel
-with what it should be, as it does now and then anyway. A filter in the kernel lets pass little else: an edge may hold
-a full BGP table, and a node of a cluster changes interfaces all day.
+An event gives only the kind of object and, if known, the program responsible; the subscriber then reconciles. A BPF
+filter drops most other events, since an edge may hold a full BGP table and a cluster node's interfaces change often.
 """
 
 import errno
@@ -14,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dataplane.errors import KernelRefused
-from dataplane.host import socket_filter as filters
+from dataplane.host import socket_filter
 from dataplane.host.namespace import entered
 from dataplane.host.readable import Readable
 from dataplane.model import ALIAS_PREFIX, ROUTE_PROTOCOL, TABLE_MAIN
@@ -34,7 +33,7 @@ from dataplane.rtnetlink.wire import (
 
 _SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP = 270, 1
 _DATAGRAM_BYTES = 1 << 17
-_AT_ONCE = 256
+_BATCH = 256
 
 _ROUTE_GROUPS = (1, 5, 7, 8, 9, 11, 19, 24, 25)
 """RTNLGRP_LINK, and for each family IFADDR, ROUTE, RULE and NETCONF (linux/rtnetlink.h)."""
@@ -45,19 +44,19 @@ _IFLA_IFNAME, _IFLA_IFALIAS = 3, 20
 _IFF_UP = 0x1
 
 _FILTER = (
-    (filters.LOAD_2, 0, 0, 4),  # the message's type
-    (filters.IS, 0, 2, socket.htons(RTM_DELROUTE)),
-    (filters.LOAD_1, 0, 0, 21),  # a route's protocol
-    (filters.IS, 8, 7, ROUTE_PROTOCOL),
-    (filters.IS, 0, 2, socket.htons(RTM_NEWLINK)),
-    (filters.LOAD_4, 0, 0, 24),  # an interface's flags: it may have been taken down
-    (filters.HAS, 4, 5, socket.htonl(_IFF_UP)),
-    (filters.IS, 4, 0, socket.htons(RTM_DELRULE)),
-    (filters.IS, 3, 0, socket.htons(RTM_DELADDR)),
-    (filters.IS, 2, 0, socket.htons(RTM_DELLINK)),
-    (filters.IS, 1, 0, socket.htons(_RTM_NEWNETCONF)),
-    (filters.RETURN, 0, 0, filters.NOTHING),
-    (filters.RETURN, 0, 0, filters.ALL),
+    (socket_filter.LOAD_2, 0, 0, 4),  # the message's type
+    (socket_filter.IS, 0, 2, socket.htons(RTM_DELROUTE)),
+    (socket_filter.LOAD_1, 0, 0, 21),  # a route's protocol
+    (socket_filter.IS, 8, 7, ROUTE_PROTOCOL),
+    (socket_filter.IS, 0, 2, socket.htons(RTM_NEWLINK)),
+    (socket_filter.LOAD_4, 0, 0, 24),  # an interface's flags: it may have been taken down
+    (socket_filter.HAS, 4, 5, socket.htonl(_IFF_UP)),
+    (socket_filter.IS, 4, 0, socket.htons(RTM_DELRULE)),
+    (socket_filter.IS, 3, 0, socket.htons(RTM_DELADDR)),
+    (socket_filter.IS, 2, 0, socket.htons(RTM_DELLINK)),
+    (socket_filter.IS, 1, 0, socket.htons(_RTM_NEWNETCONF)),
+    (socket_filter.RETURN, 0, 0, socket_filter.NOTHING),
+    (socket_filter.RETURN, 0, 0, socket_filter.ALL),
 )
 
 _NETLINK_NETFILTER, _NFT_GROUP = 12, 7
@@ -66,83 +65,86 @@ _NFT_NEWTABLE, _NFT_NEWGEN = 10 << 8 | 0, 10 << 8 | 15
 _NFTA_GEN_PROC_PID, _NFTA_GEN_PROC_NAME = 2, 3
 _NFGENMSG_BYTES = 4
 _OUR_TABLE = struct.pack("=H", 1) + TABLE.encode() + b"\0"
-"""The first attribute of whatever nftables tells of a table, chain, rule or set: the name of its table."""
+"""The table name attribute, which comes first in every nftables event about our table and its contents."""
 
 
 @dataclass(frozen=True)
 class Removal:
-    """An object that went, and the program that took it away; `by` is empty where nobody knows."""
+    """Reports that one of bgplb's kernel objects was deleted: `what` it was, and `by` which program ("" if unknown)."""
 
     what: str
     by: str = ""
 
 
 class Removals:
-    """Listens to the kernel from :meth:`start` to :meth:`close`."""
+    """A subscription to rtnetlink and nftables removal events."""
 
     def __init__(self, interface_prefix: str, namespace: str | None = None) -> None:
-        """`interface_prefix`: how the names of interfaces of ours begin."""
+        """Set up a monitor for the deletion of bgplb's kernel objects.
+
+        `interface_prefix` is the name prefix of bgplb's interfaces.
+        """
         self._prefix, self._namespace = interface_prefix, namespace
         self._on_removal: Callable[[Removal], None] = lambda removal: None
         self._open: list[tuple[socket.socket, Readable]] = []
         self._nft_changes: set[int] = set()
-        """What the change of nftables that is being told does to our table."""
+        """The message types seen for our table in the current nftables transaction."""
 
     def start(self, on_removal: Callable[[Removal], None]) -> None:
-        """Tell of each removal from now on; called from the event loop, `on_removal` must not block or raise.
+        """Call `on_removal` from the event loop for each removal. It must not block or raise.
 
-        Our own removals are told too, but for a table of nftables that is replaced. Raises KernelRefused.
+        Our own removals are reported too, except for replacing the nft table. Raises KernelRefused.
         """
         self._on_removal = on_removal
-        self._listen(socket.NETLINK_ROUTE, _ROUTE_GROUPS, self._take_route)
-        self._listen(_NETLINK_NETFILTER, (_NFT_GROUP,), self._take_nft)
+        self._listen(socket.NETLINK_ROUTE, _ROUTE_GROUPS, self._handle_route)
+        self._listen(_NETLINK_NETFILTER, (_NFT_GROUP,), self._handle_nft)
 
     def close(self) -> None:
-        """Stop listening."""
+        """Close the netlink sockets, which ends the subscription to removal events."""
         while self._open:
             sock, readable = self._open.pop()
             readable.close()
             sock.close()
 
-    def _listen(self, protocol: int, groups: tuple[int, ...], take: Callable[[bytes], None]) -> None:
-        with ExitStack() as unless_it_goes_well:
+    def _listen(self, protocol: int, groups: tuple[int, ...], handle: Callable[[bytes], None]) -> None:
+        with ExitStack() as on_error:
             try:
                 with entered(self._namespace):
                     sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
-                unless_it_goes_well.callback(sock.close)
+                on_error.callback(sock.close)
                 sock.setblocking(False)
                 if protocol == socket.NETLINK_ROUTE:
-                    filters.attach(sock, _FILTER)
+                    socket_filter.attach(sock, _FILTER)
                 sock.bind((0, 0))  # before the memberships: it would clear them
                 for group in groups:
                     sock.setsockopt(_SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP, group)
             except OSError as error:
                 raise KernelRefused(error.errno or 0, "to subscribe to removals") from error
-            readable = Readable(sock.fileno(), lambda: self._read(sock, take))
-            unless_it_goes_well.pop_all()
+            readable = Readable(sock.fileno(), lambda: self._read(sock, handle))
+            on_error.pop_all()
         self._open.append((sock, readable))
 
-    def _read(self, sock: socket.socket, take: Callable[[bytes], None]) -> None:
-        for _ in range(_AT_ONCE):
+    def _read(self, sock: socket.socket, handle: Callable[[bytes], None]) -> None:
+        for _ in range(_BATCH):
             try:
-                take(sock.recv(_DATAGRAM_BYTES))
+                handle(sock.recv(_DATAGRAM_BYTES))
             except BlockingIOError:
                 return
             except OSError as error:
-                # After an overrun (ENOBUFS) anything may have gone; after anything else there is nothing to hear.
-                self._on_removal(Removal("something"))
+                # An overrun (ENOBUFS) may have hidden any removal. Other errors end the subscription.
+                self._on_removal(Removal("an object"))
                 if error.errno != errno.ENOBUFS:
                     self.close()
                 return
 
-    def _take_route(self, data: bytes) -> None:
+    def _handle_route(self, data: bytes) -> None:
         for kind, _flags, _sequence, body in frames(data):
-            what = self._gone(kind, body)
+            what = self._removed_object(kind, body)
             if what:
                 self._on_removal(Removal(what, _program(data)))
 
-    def _gone(self, kind: int, body: bytes) -> str:
-        """Objects of ours that this message says are gone; empty if none is."""
+    def _removed_object(self, kind: int, body: bytes) -> str:
+        """Return which bgplb object a netlink event reports as removed, such as "a route", or "" if none."""
         if kind == RTM_DELROUTE:
             return "a route"
         if kind == RTM_DELRULE:
@@ -156,32 +158,35 @@ class Removals:
             return "an address" if self._name(index).startswith(self._prefix) else ""
         found = dict(attributes(body, IFINFOMSG.size))
         name = found.get(_IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
-        # One without our mark is just being made.
+        # An interface without our alias is still being created.
         ours = name.startswith(self._prefix) and found.get(_IFLA_IFALIAS, b"").startswith(ALIAS_PREFIX.encode())
         return f"interface {name}" if ours else ""
 
     def _name(self, index: int) -> str:
-        """Empty where the interface is gone too: that is told by itself."""
+        """Return the name of the interface with this index, or "" if it was deleted (which is reported separately)."""
         with suppress(OSError), entered(self._namespace):
             return socket.if_indextoname(index)
         return ""
 
-    def _take_nft(self, data: bytes) -> None:
-        """A change of nftables: all that went and came, in some datagrams, and in one after them who did it."""
+    def _handle_nft(self, data: bytes) -> None:
+        """Process nftables events, reporting a removal if a transaction changed bgplb's table without recreating it.
+
+        A transaction spans several datagrams and ends with a NEWGEN message, which names the process responsible.
+        """
         if _OUR_TABLE not in data and not self._nft_changes:
-            return  # others change theirs all day
+            return  # other tables change constantly
         for kind, _flags, _sequence, body in frames(data):
             if body.startswith(_OUR_TABLE, _NFGENMSG_BYTES + 2):
                 self._nft_changes.add(kind)
             elif kind == _NFT_NEWGEN and self._nft_changes:
-                # A table that is made anew is our own doing, or looks just like it.
+                # A transaction that recreates the table is ours, or indistinguishable from ours.
                 renewed, self._nft_changes = _NFT_NEWTABLE in self._nft_changes, set()
                 if not renewed:
                     self._on_removal(Removal("an nftables rule", _author(body)))
 
 
 def _is_needed(rule: bytes) -> bool:
-    """Whether it is a rule of ours, or the kernel's own that leads to the main table."""
+    """Return whether the policy rule in a netlink message is bgplb's own or selects the main table."""
     table = RTMSG.unpack_from(rule)[4]
     found = dict(attributes(rule, RTMSG.size))
     if _FRA_TABLE in found:
@@ -190,7 +195,10 @@ def _is_needed(rule: bytes) -> bool:
 
 
 def _program(message: bytes) -> str:
-    """The program that caused it, while it lives: a process's first socket has the process's number (netlink(7))."""
+    """Return the name and pid of the process that caused a netlink event, or "" if it cannot be found.
+
+    A process's first netlink socket has its pid as port id (netlink(7)).
+    """
     port = struct.unpack_from("=I", message, 12)[0]
     with suppress(OSError):
         return f"{Path(f'/proc/{port}/comm').read_text().strip()} (process {port})"
@@ -198,7 +206,7 @@ def _program(message: bytes) -> str:
 
 
 def _author(generation: bytes) -> str:
-    """The program that changed nftables, by its own account of each generation."""
+    """Name the process that committed an nftables transaction, from its NEWGEN message."""
     found = dict(attributes(generation, _NFGENMSG_BYTES))
     name, number = found.get(_NFTA_GEN_PROC_NAME), found.get(_NFTA_GEN_PROC_PID)
     if name is None or number is None:

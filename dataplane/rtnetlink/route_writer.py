@@ -1,7 +1,7 @@
-"""Writing routes, at once: on the failover's hot path nothing may be awaited between the decision and the kernel.
+"""Writes routes and rules synchronously, so that a failover awaits nothing between decision and kernel.
 
-rtnetlink performs a request within the call that sends it, and the answer is there when that call returns. So there is
-nothing to wait for, and a general library's encoding (0.3 ms, several ms on a loaded machine) is the only cost to save.
+rtnetlink executes and acknowledges a request within the send call. Encoding it here avoids the cost of a general
+library: 0.3 ms, or several ms on a loaded host.
 """
 
 import errno
@@ -16,7 +16,7 @@ from typing import Literal
 from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.host.namespace import entered
 from dataplane.model import Route, Rule
-from dataplane.rtnetlink import segments
+from dataplane.rtnetlink import srv6
 from dataplane.rtnetlink.wire import NLMSG_ERROR, RTM_DELROUTE, RTM_DELRULE, RTM_NEWROUTE, RTM_NEWRULE, frames
 
 Verb = Literal["add", "replace", "del"]
@@ -39,16 +39,17 @@ _FR_ACT_TO_TBL = 1
 _HEADER = struct.Struct("=IHHII")
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _FIRST_SEQUENCE = 1 << 16
-"""The kernel tells every listener of a change under the number of its request. wireguard-go takes one up to 65,536 for
-an answer to a question of its own, and then leaves by another address than its peer knows (routineRouteListener)."""
-_ANSWER_BYTES = 1 << 16
-_AT_ONCE = 100
-"""Messages in one call: each leaves an answer of up to 1 kB (with the kernel's own account) in a buffer of 208 kB."""
+"""Route events carry the sequence number of the request that caused them. wireguard-go mistakes numbers up to 65,536
+for replies to its own queries, and then switches to a source address its peer does not know (routineRouteListener).
+"""
+_REPLY_BYTES = 1 << 16
+_BATCH = 100
+"""Messages per send. Each acknowledgement uses up to 1 kB, including overhead, of a 208 kB receive buffer."""
 _ABSENT = frozenset({errno.ENOENT, errno.ESRCH, errno.ENODEV})
 
 
 def encode(verb: Verb, route: Route, index: int, sequence: int) -> bytes:
-    """The request; `index` is the interface's, 0 when the route names none."""
+    """Encode a route request. `index` is the output interface, or 0 for none."""
     family, length, address = _destination(route.prefix)
     kind, flags = _VERBS[verb]
     scope = _SCOPE_UNIVERSE
@@ -58,12 +59,12 @@ def encode(verb: Verb, route: Route, index: int, sequence: int) -> bytes:
         scope = _SCOPE_LINK  # without it the kernel wants a next hop
     body = _RTMSG.pack(family, length, 0, 0, 0, route.protocol, scope, _TYPES[route.kind], 0)
     body += _attribute(_RTA_DST, address)
-    body += _way(route.table, index, route.via, route.source, route.metric, route.mtu_lock, route.encap)
+    body += _route_attributes(route.table, index, route.via, route.source, route.metric, route.mtu_lock, route.encap)
     return _HEADER.pack(_HEADER.size + len(body), kind, flags, sequence, 0) + body
 
 
 @lru_cache(maxsize=1024)
-def _way(
+def _route_attributes(
     table: int,
     index: int,
     via: str | None,
@@ -72,7 +73,7 @@ def _way(
     mtu_lock: int | None,
     encap: str | None,
 ) -> bytes:
-    """All of a route but its destination: a thousand pools that move together have one way."""
+    """Encode a route's attributes except its destination. Cached, since pools that move together share them."""
     body = _number(_RTA_TABLE, table)
     if index:
         body += _number(_RTA_OIF, index)
@@ -86,14 +87,14 @@ def _way(
         metrics = _number(_RTAX_LOCK, 1 << _RTAX_MTU) + _number(_RTAX_MTU, mtu_lock)
         body += _attribute(_RTA_METRICS, metrics)
     if encap is not None:
-        kind, inner = segments.encode(encap)
-        body += _attribute(segments.RTA_ENCAP, b"".join(_attribute(*each) for each in inner))
-        body += _attribute(segments.RTA_ENCAP_TYPE, struct.pack("=H", kind))
+        kind, inner = srv6.encode(encap)
+        body += _attribute(srv6.RTA_ENCAP, b"".join(_attribute(*each) for each in inner))
+        body += _attribute(srv6.RTA_ENCAP_TYPE, struct.pack("=H", kind))
     return body
 
 
 def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
-    """The request for a policy rule (linux/fib_rules.h). Raises ValueError for a verb that rules do not know."""
+    """Encode a policy rule request (linux/fib_rules.h). Raises ValueError for "replace"."""
     if verb == "replace":
         raise ValueError(f"{rule}: a rule can't be replaced, only added and deleted")
     family = socket.AF_INET if rule.family == "ipv4" else socket.AF_INET6
@@ -117,7 +118,7 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """An attempted change: the `op` of an error. `more` others were in the same call."""
+    """A failed route or rule change, used as the `op` of an error. `more` counts the other changes in its batch."""
 
     verb: Verb
     what: Route | Rule
@@ -129,14 +130,14 @@ class Attempt:
 
 @lru_cache(maxsize=4096)
 def _destination(prefix: str) -> tuple[int, int, bytes]:
-    """(address family, length, address) of a prefix."""
+    """Parse a prefix into (address family, prefix length, packed network address)."""
     network = ip_network(prefix)
     family = socket.AF_INET if network.version == 4 else socket.AF_INET6
     return family, network.prefixlen, network.network_address.packed
 
 
 class RouteWriter:
-    """One namespace's socket for changes of routes and rules; opened at the first use, kept open."""
+    """Writes one namespace's routes and policy rules over a persistent netlink socket, opened on first use."""
 
     def __init__(self, namespace: str | None = None) -> None:
         self._namespace = namespace
@@ -144,21 +145,18 @@ class RouteWriter:
         self._sequence = _FIRST_SEQUENCE
 
     def write(self, verb: Verb, route: Route) -> None:
-        """Perform it now. Deleting what is gone already is no error.
-
-        Raises KernelRefused with the kernel's errno; KernelTimeout when, against all rules, no answer is there.
-        """
+        """Apply one route change. Deleting an absent route succeeds. Raises as `write_all` does."""
         self.write_all([(verb, route)])
 
     def write_all(self, changes: Sequence[Change]) -> None:
-        """Perform all of them now, in order, many in one call: some 20 microseconds each.
+        """Apply route and policy rule changes in order and in batches, at about 20 microseconds each.
 
-        One that fails keeps none of the others back. Raises KernelRefused for the first that failed, KernelTimeout
-        when, against all rules, no answer is there.
+        A failure does not stop the others. Raises KernelRefused for the first failure, or KernelTimeout if an
+        acknowledgement is unexpectedly missing.
         """
         failed: list[tuple[int, Change]] = []
-        for start in range(0, len(changes), _AT_ONCE):
-            part = changes[start : start + _AT_ONCE]
+        for start in range(0, len(changes), _BATCH):
+            part = changes[start : start + _BATCH]
             try:
                 failed += self._exchange(part)
             except BlockingIOError as error:
@@ -178,11 +176,11 @@ class RouteWriter:
             self._socket = None
 
     def _exchange(self, changes: Sequence[Change]) -> list[tuple[int, Change]]:
-        """One call for all of these; those that failed, with their errno."""
+        """Send one batch of route and rule changes to the kernel, and return (errno, change) for each failure."""
         failed: list[tuple[int, Change]] = []
         sent: dict[int, Change] = {}
         with entered(self._namespace):
-            # Asked for each call: an interface that was made anew has another index.
+            # Not cached: a recreated interface has a new index.
             indexes = _indexes(changes)
             if self._socket is None:
                 flags = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
@@ -192,7 +190,7 @@ class RouteWriter:
         for verb, what in changes:
             index = indexes.get(what.device, 0) if isinstance(what, Route) and what.kind == "unicast" else 0
             if index is None:
-                if verb != "del":  # with the interface its routes are gone
+                if verb != "del":  # a deleted interface has no routes left to delete
                     failed.append((errno.ENODEV, (verb, what)))
                 continue
             self._sequence += 1
@@ -203,16 +201,16 @@ class RouteWriter:
                 requests.append(encode_rule(verb, what, self._sequence))
         if sent:
             self._socket.send(b"".join(requests))
-            failed += self._answers(sent)
+            failed += self._read_acks(sent)
         return failed
 
-    def _answers(self, sent: Mapping[int, Change]) -> list[tuple[int, Change]]:
-        """Read until the last of them is answered; the errors. Each is answered before the next is looked at."""
+    def _read_acks(self, sent: Mapping[int, Change]) -> list[tuple[int, Change]]:
+        """Read the kernel's acknowledgements of the requests in `sent`, and return (errno, change) for each failure."""
         assert self._socket is not None
         last = max(sent)
         failed: list[tuple[int, Change]] = []
         while True:
-            for kind, _flags, sequence, body in frames(self._socket.recv(_ANSWER_BYTES)):
+            for kind, _flags, sequence, body in frames(self._socket.recv(_REPLY_BYTES)):
                 if kind != NLMSG_ERROR or sequence not in sent:
                     continue
                 code = -int(struct.unpack_from("=i", body)[0])
@@ -223,12 +221,15 @@ class RouteWriter:
 
 
 def _harmless(code: int, verb: Verb, what: Route | Rule) -> bool:
-    """Taking away what is gone, and adding a rule that is there: a route that is there may be somebody else's."""
+    """Return whether errno `code` only means that a deleted object was absent or an added rule already existed.
+
+    EEXIST for a route is a real error, because the existing route may belong to another program.
+    """
     return code in _ABSENT if verb == "del" else code == errno.EEXIST and isinstance(what, Rule)
 
 
 def _indexes(changes: Sequence[Change]) -> dict[str | None, int | None]:
-    """The index of each interface that these routes name; None for one that does not exist."""
+    """Map each output interface name in these route changes to its ifindex, or to None if it does not exist."""
     found: dict[str | None, int | None] = {None: 0}
     for _verb, route in changes:
         if (

@@ -1,4 +1,4 @@
-"""The few rtnetlink messages that the event reader needs, as bytes: no IO.
+"""Encodes rtnetlink dump requests and decodes the few message types that route monitoring needs. No I/O.
 
 A general parser costs about 0.1 ms a message; on the failover's hot path, and under a burst of thousands of changes,
 that decides whether the socket overruns. Layouts: linux/netlink.h, linux/rtnetlink.h, linux/if_link.h (host order).
@@ -27,7 +27,7 @@ _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_TABLE = 1, 4, 5, 15
 _IFLA_IFNAME = 3
 _IFF_UP = 0x1
 _RTN_UNICAST = 1
-_WHOLE = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
+_UNSPECIFIED = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
 
 
 @dataclass(frozen=True)
@@ -54,14 +54,17 @@ class LinkMessage:
 
 @dataclass(frozen=True)
 class AddressRemoved:
-    """RTM_DELADDR: the kernel drops the routes that depended on the address, for IPv4 without a message."""
+    """An RTM_DELADDR event for the interface `index`.
+
+    The kernel also drops the routes that depended on the address, and sends no event for the IPv4 ones.
+    """
 
     index: int
 
 
 @dataclass(frozen=True)
 class DumpDone:
-    """The end of the dump that was asked for with this sequence number; ``error`` is an errno, 0 when it went well."""
+    """The end of the dump with this sequence number. ``error`` is an errno, or 0 on success."""
 
     sequence: int
     error: int
@@ -71,9 +74,9 @@ Message = RouteMessage | LinkMessage | AddressRemoved | DumpDone
 
 
 def dump_request(what: int, family: int, sequence: int, table: int = 0, protocol: int = 0) -> bytes:
-    """A dump of links, addresses, rules or one table's routes: RTM_GETLINK, -ADDR, -RULE, -ROUTE, strict checking on.
+    """Encode an RTM_GETLINK, GETADDR, GETRULE or GETROUTE dump request for a socket with strict checking.
 
-    `protocol` 0 asks for the routes of all.
+    `table` and `protocol` filter routes; protocol 0 matches all.
     """
     if what == RTM_GETRULE:
         body = RTMSG.pack(family, 0, 0, 0, 0, 0, 0, 0, 0)  # fib_rule_hdr has the same layout
@@ -91,7 +94,7 @@ def dump_request(what: int, family: int, sequence: int, table: int = 0, protocol
 
 
 def parse(data: bytes) -> Iterator[Message]:
-    """The messages of one datagram, in order; kinds that are of no interest are skipped."""
+    """Yield the route, link, address removal and end-of-dump messages in a netlink datagram, skipping all others."""
     for kind, _flags, sequence, body in frames(data):
         if kind in (RTM_NEWROUTE, RTM_DELROUTE):
             message = _route(body, kind == RTM_NEWROUTE, sequence)
@@ -107,7 +110,7 @@ def parse(data: bytes) -> Iterator[Message]:
 
 
 def frames(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
-    """(kind, flags, sequence, body) of each message of one datagram, up to one that is cut short."""
+    """Yield (type, flags, sequence, body) for each message in a netlink datagram, stopping at a truncated one."""
     offset = 0
     while offset + _HEADER.size <= len(data):
         length, kind, flags, sequence, _port = _HEADER.unpack_from(data, offset)
@@ -118,7 +121,7 @@ def frames(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
 
 
 def attributes(body: bytes, offset: int) -> Iterator[tuple[int, bytes]]:
-    """(kind, value) of each attribute of a message's body, from that offset on."""
+    """Yield (type, value) for each netlink attribute in `body`, starting at byte `offset`."""
     while offset + _ATTRIBUTE.size <= len(body):
         length, kind = _ATTRIBUTE.unpack_from(body, offset)
         if length < _ATTRIBUTE.size:
@@ -129,10 +132,10 @@ def attributes(body: bytes, offset: int) -> Iterator[tuple[int, bytes]]:
 
 def _route(body: bytes, added: bool, sequence: int) -> RouteMessage | None:
     family, dst_len, _src, _tos, table, _protocol, _scope, kind, _flags = RTMSG.unpack_from(body)
-    if family not in _WHOLE or (kind != _RTN_UNICAST and not added):
+    if family not in _UNSPECIFIED or (kind != _RTN_UNICAST and not added):
         return None
-    added = added and kind == _RTN_UNICAST  # a blackhole that takes a route's place ends it
-    destination, index, via = _WHOLE[family], 0, None
+    added = added and kind == _RTN_UNICAST  # replacement by a blackhole counts as a removal
+    destination, index, via = _UNSPECIFIED[family], 0, None
     for attribute, value in attributes(body, RTMSG.size):
         if attribute == _RTA_DST:
             destination = socket.inet_ntop(family, value)

@@ -1,1 +1,1 @@
-"""WireGuard's devices and keys: one port, with the kernel's implementation and wireguard-go behind it."""
+"""WireGuard devices and keys: one interface with two backends, the kernel module and wireguard-go."""

@@ -1,6 +1,6 @@
-"""WireGuard by the kernel's own implementation, over generic netlink.
+"""The kernel WireGuard backend, over generic netlink.
 
-All updates of one call travel in one message, so the kernel applies them under one lock, as wireguard-go does.
+All updates of one call are sent in one message, so the kernel applies them under one lock, as wireguard-go does.
 """
 
 import asyncio
@@ -18,18 +18,19 @@ from pyroute2.netlink.generic.wireguard import WG_CMD_SET_DEVICE, wgmsg  # type:
 
 from dataplane.diff import SetLink
 from dataplane.errors import Conflict, FeatureMissing, KernelRefused, KernelTimeout
-from dataplane.host.aside import aside
+from dataplane.host.loop_thread import aside
 from dataplane.host.namespace import entered
 from dataplane.model import Link
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.wireguard.keys import public_key_bytes, read_private_key
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
+from dataplane.wireguard.resolver import resolved
 
 _DEADLINE_S = 2.0
 
 
 async def kernel_has_wireguard(netlink: Netlink, probe_name: str) -> bool:
-    """Whether this kernel can make a WireGuard interface: asked by making one (`probe_name`) and removing it."""
+    """Test for kernel WireGuard support by creating and deleting the interface `probe_name`."""
     try:
         await _create(netlink, probe_name)
     except FeatureMissing:
@@ -39,7 +40,7 @@ async def kernel_has_wireguard(netlink: Netlink, probe_name: str) -> bool:
 
 
 async def made_otherwise(netlink: Netlink, wireguard: "KernelWireGuard", prefix: str) -> bool:
-    """Whether a tunnel of ours, by its alias and the beginning of its name, is there that the kernel did not make."""
+    """Whether any existing bgplb tunnel with this name prefix is run by wireguard-go rather than the kernel."""
     for link in (await netlink.read(())).links:
         if link.ours and link.kind == "wireguard" and link.name.startswith(prefix):
             try:
@@ -52,10 +53,10 @@ async def made_otherwise(netlink: Netlink, wireguard: "KernelWireGuard", prefix:
 
 
 class KernelWireGuard:
-    """The port :class:`~dataplane.wireguard.port.WireGuard`, by the kernel."""
+    """Implements :class:`~dataplane.wireguard.port.WireGuard` with the kernel module."""
 
     def __init__(self, netlink: Netlink, namespace: str | None = None, deadline_s: float = _DEADLINE_S) -> None:
-        """`netlink` must speak to the same namespace."""
+        """Set up the kernel WireGuard backend for `namespace`, which `netlink` must use too."""
         self._netlink = netlink
         self._namespace = namespace
         self._deadline_s = deadline_s
@@ -64,19 +65,22 @@ class KernelWireGuard:
     async def ensure_device(
         self, name: str, private_key_file: Path, listen_port: int | None, mtu: int, alias: str
     ) -> None:
-        """See the port. Raises FeatureMissing when the kernel has no WireGuard."""
+        """Create or update a kernel WireGuard interface so that it is up with this key, port, MTU and alias.
+
+        Raises as `WireGuard.ensure_device` does, and FeatureMissing if the kernel has no WireGuard.
+        """
         key = read_private_key(private_key_file)
         link = await self._netlink.link(name)
         if link is None:
             await _create(self._netlink, name)
             link = Link(name, "wireguard", 0, "", up=False)
         elif not link.ours and not await self._is_blank(name):
-            problem = f"interface {name} exists but is not ours (alias {link.alias!r}): remove or rename it"
+            problem = f"interface {name} exists but is not managed by bgplb (alias {link.alias!r}): remove or rename it"
             raise Conflict((problem + ", or change interface_prefix",))
         wanted = Link(name, "wireguard", mtu, alias, up=True)
         if replace(link, kind=wanted.kind) != wanted:
             await self._netlink.apply([SetLink(wanted)])
-        device = await self._own(name)
+        device = await self._read_kernel_device(name)
         attributes: list[list[object]] = []
         if device.public_key != key.public:
             attributes.append(["WGDEVICE_A_PRIVATE_KEY", key.secret_base64()])
@@ -89,11 +93,10 @@ class KernelWireGuard:
         except KernelRefused as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-            problem = f"UDP port {listen_port} for {name} is taken: stop what holds it (ss -lunp), or change portBase"
+            problem = f"UDP port {listen_port} for {name} is taken: stop its process (ss -lunp), or change portBase"
             raise Conflict((problem,)) from error
 
     async def read(self, name: str) -> DeviceState:
-        """See the port."""
         peers: dict[str, PeerState] = {}
         public_key: str | None = None
         listen_port = 0
@@ -110,10 +113,9 @@ class KernelWireGuard:
         return DeviceState(listen_port, peers, public_key)
 
     async def update(self, name: str, peers: Sequence[PeerUpdate]) -> None:
-        """See the port. Endpoints must be numeric."""
         if not peers:
             return
-        specs = [_peer_spec(update) for update in peers]
+        specs = [_peer_spec(await resolved(update, self._deadline_s)) for update in peers]
 
         def attributes(wireguard: Any) -> list[list[object]]:
             parts = wgmsg()
@@ -124,7 +126,6 @@ class KernelWireGuard:
         await self._set(name, attributes, "set peers")
 
     async def close(self) -> None:
-        """See the port."""
         await aside(self._close())
 
     async def _close(self) -> None:
@@ -137,15 +138,15 @@ class KernelWireGuard:
             message = wgmsg()
             message["cmd"] = WG_CMD_SET_DEVICE
             message["attrs"] = [["WGDEVICE_A_IFNAME", name], *attributes(wireguard)]
-            answers: Awaitable[AsyncIterable[Any]] = wireguard.nlm_request(
+            replies: Awaitable[AsyncIterable[Any]] = wireguard.nlm_request(
                 message, msg_type=wireguard.prid, msg_flags=NLM_F_REQUEST | NLM_F_ACK
             )
-            return answers
+            return replies
 
         await self._call(f"{what} on {name}", exchange)
 
-    async def _own(self, name: str) -> DeviceState:
-        """The device, which is ours by its alias. Raises Conflict when it is one of wireguard-go."""
+    async def _read_kernel_device(self, name: str) -> DeviceState:
+        """Return a kernel WireGuard device's port, public key and peers. Raises Conflict if wireguard-go created it."""
         try:
             return await self.read(name)
         except KernelRefused as error:
@@ -175,7 +176,7 @@ class KernelWireGuard:
             if self._socket is None:
                 with entered(self._namespace):
                     self._socket = AsyncWireGuard()
-                    assert self._socket.socket is not None  # it is this access that opens it
+                    assert self._socket.socket is not None  # accessing the property opens the socket
             await self._socket.setup_endpoint()
             return [message async for message in await exchange(self._socket)]
 

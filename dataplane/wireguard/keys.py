@@ -1,4 +1,4 @@
-"""WireGuard keys: made on the machine, kept in a file that nobody else may read, never shown.
+"""Generates WireGuard keys on the host and stores them in owner-only files. Private keys are never printed.
 
 X25519 (RFC 7748) comes from the package `cryptography`, the only vetted implementation that needs no program started
 with the key in its arguments or pipes.
@@ -24,14 +24,14 @@ class PrivateKey:
     __slots__ = ("_raw",)
 
     def __init__(self, raw: bytes) -> None:
-        """`raw`: 32 bytes. Raises ValueError without showing them."""
+        """Wrap a raw 32-byte private key. Any other length raises a ValueError that does not reveal the bytes."""
         if len(raw) != KEY_BYTES:
             raise ValueError(f"a private key has {KEY_BYTES} bytes")
         self._raw = raw
 
     @classmethod
     def generate(cls) -> "PrivateKey":
-        """A new key from the operating system's random numbers."""
+        """Generate a new random X25519 private key."""
         return cls(X25519PrivateKey.generate().private_bytes_raw())
 
     @property
@@ -41,11 +41,11 @@ class PrivateKey:
         return base64.b64encode(public).decode()
 
     def secret_hex(self) -> str:
-        """The key itself in hexadecimal, for the WireGuard socket and nothing else."""
+        """Return the private key in hexadecimal, only for wireguard-go's socket and for deriving the sync TLS key."""
         return self._raw.hex()
 
     def secret_base64(self) -> str:
-        """The key itself in base64, for the file, the kernel's netlink call, and nothing else."""
+        """Return the private key in base64, only for writing the key file and configuring kernel WireGuard."""
         return base64.b64encode(self._raw).decode()
 
     def __repr__(self) -> str:
@@ -53,7 +53,7 @@ class PrivateKey:
 
 
 def public_key_bytes(public_key: str) -> bytes:
-    """The 32 bytes of a base64 public key. Raises NoPublicKey."""
+    """Decode a base64 WireGuard public key into its 32 bytes. Raises NoPublicKey if it is invalid."""
     try:
         raw = base64.b64decode(public_key, validate=True)
     except (binascii.Error, ValueError) as error:
@@ -68,17 +68,17 @@ def _shown(text: str) -> str:
 
 
 def public_key_text(raw: bytes) -> str:
-    """The base64 spelling of 32 bytes."""
+    """Encode a raw public key as base64."""
     return base64.b64encode(raw).decode()
 
 
 def parking_key() -> str:
-    """A public key that nobody has the private key of, for a peer that only takes prefixes away from others."""
+    """Generate the public key of a dummy peer that holds revoked AllowedIPs. The private key is discarded."""
     return PrivateKey.generate().public
 
 
 def read_private_key(path: Path) -> PrivateKey:
-    """The key in this file (base64, one line).
+    """Read a WireGuard private key from a file that holds one line of base64.
 
     Raises KeyFileError when it is absent, not a plain file, readable or writable by group or others, not owned by the
     user we run as or root, or holds no key.
@@ -95,40 +95,40 @@ def read_private_key(path: Path) -> PrivateKey:
     try:
         return PrivateKey(base64.b64decode(content.strip(), validate=True))
     except ValueError:
-        # Chained to nothing: the cause's text may hold the content.
+        # Not chained: the cause's message may contain the file's content.
         raise KeyFileError(
             f"private key file {path} does not hold a key (44 characters of base64): restore it, "
-            f"or remove it to have a new one made"
+            f"or remove it to generate a new one"
         ) from None
 
 
 def ensure_private_key(path: Path) -> PrivateKey:
-    """The key in this file; a new one is made, synced to disk and only then given its name, when there is none yet.
+    """Read the key file, or atomically and durably create it with a new key if it does not exist.
 
-    Raises KeyFileError as :func:`read_private_key` does, or when the file can't be written.
+    Raises KeyFileError as :func:`read_private_key` does, or if the file cannot be written.
     """
     if path.exists() or path.is_symlink():
         return read_private_key(path)
     key = PrivateKey.generate()
-    draft = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _MODE)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _MODE)
         with os.fdopen(descriptor, "w") as file:
             file.write(key.secret_base64() + "\n")
             file.flush()
             os.fsync(file.fileno())
         try:
-            os.link(draft, path)  # unlike rename, never over a key that another process made meanwhile
+            os.link(temporary, path)  # unlike rename, this never overwrites a concurrently created key
         except FileExistsError:
             return read_private_key(path)
         finally:
-            draft.unlink()
-        folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+            temporary.unlink()
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(folder)
+            os.fsync(directory)
         finally:
-            os.close(folder)
+            os.close(directory)
     except OSError as error:
         raise KeyFileError(f"private key file {path} can't be written: {error.strerror}") from error
     return key
@@ -141,7 +141,7 @@ def _check_permissions(path: Path, status: os.stat_result) -> None:
     if mode & 0o077:
         raise KeyFileError(
             f"private key file {path} has mode {mode:04o}: others may read or change it; "
-            f"0600 or 0400 is allowed (chmod 600 {path}, and think of the key as known)"
+            f"0600 or 0400 is allowed (chmod 600 {path}, and treat the key as compromised)"
         )
     if status.st_uid not in (0, os.geteuid()):
-        raise KeyFileError(f"private key file {path} belongs to user {status.st_uid}, not to us or root: chown it")
+        raise KeyFileError(f"private key file {path} belongs to user {status.st_uid}, not this user or root: chown it")

@@ -1,7 +1,7 @@
-"""The WireGuard port: one shape for the kernel's implementation and for wireguard-go.
+"""The interface shared by the kernel and wireguard-go backends.
 
-Moving a prefix from a gateway's peer to another peer of the *same* device is one :class:`PeerUpdate` on the receiver:
-WireGuard keeps one owner per allowed IP, so adding it there takes it from the other in the same step.
+Moving a prefix between peers of the *same* device takes one :class:`PeerUpdate` on the receiving peer. Each allowed IP
+has one owner, so adding it there atomically removes it from the other peer.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,7 +12,7 @@ from typing import Protocol
 
 @dataclass(frozen=True)
 class PeerState:
-    """A peer as read back. ``last_handshake_s``: seconds since the Unix epoch, None when there was none yet."""
+    """The current state of a WireGuard peer. ``last_handshake_s`` is Unix time, or None before the first handshake."""
 
     allowed_ips: frozenset[str]
     endpoint: str | None
@@ -24,7 +24,10 @@ class PeerState:
 
 @dataclass(frozen=True)
 class DeviceState:
-    """A device as read back; ``peers`` by base64 public key, ``public_key`` None when it has no private key yet."""
+    """The current state of a WireGuard device.
+
+    ``peers`` is keyed by base64 public key. ``public_key`` is None until the device has a private key.
+    """
 
     listen_port: int
     peers: Mapping[str, PeerState]
@@ -51,26 +54,29 @@ class PeerUpdate:
 
 
 class WireGuard(Protocol):
-    """WireGuard, as agents use it. Every method has a deadline and raises errors of :mod:`dataplane.errors`."""
+    """The interface through which agents configure and read WireGuard devices.
+
+    Every method has a timeout and raises errors from :mod:`dataplane.errors`.
+    """
 
     async def ensure_device(
         self, name: str, private_key_file: Path, listen_port: int | None, mtu: int, alias: str
     ) -> None:
-        """Make the interface exist, up, with this key, port, MTU and alias; change only what differs.
+        """Ensure that the interface is up with this key, port, MTU and alias, changing only what differs.
 
-        Raises Conflict when an interface of that name is not ours or the UDP port is taken, KeyFileError when the key
-        can't be used.
+        Raises Conflict if a foreign interface has the name or the UDP port is in use, and KeyFileError for an unusable
+        key.
         """
         ...
 
     async def read(self, name: str) -> DeviceState:
-        """The device as it is now. Raises KernelRefused(ENODEV) when there is none."""
+        """Return a WireGuard device's port, public key and peers. Raises KernelRefused(ENODEV) if it does not exist."""
         ...
 
     async def update(self, name: str, peers: Sequence[PeerUpdate]) -> None:
-        """Apply all updates, in order, in one call to the implementation."""
+        """Apply peer updates to device `name` in order, in one request, after resolving endpoint host names once."""
         ...
 
     async def close(self) -> None:
-        """Close our connections; devices and their peers stay."""
+        """Close the backend's control sockets, leaving the WireGuard devices and their peers configured."""
         ...

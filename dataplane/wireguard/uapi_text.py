@@ -14,7 +14,7 @@ GET = "get=1\n\n"
 
 
 def set_device(private_key: PrivateKey | None = None, listen_port: int | None = None) -> str:
-    """A request that sets only what is not None."""
+    """Build a wireguard-go request that sets the private key and listen port, omitting either if it is None."""
     lines = ["set=1"]
     if private_key is not None:
         lines.append(f"private_key={private_key.secret_hex()}")
@@ -24,7 +24,10 @@ def set_device(private_key: PrivateKey | None = None, listen_port: int | None = 
 
 
 def set_peers(updates: Sequence[PeerUpdate]) -> str:
-    """One request for all updates, performed in order. Endpoints must be numeric. Raises ValueError on a bad key."""
+    """Build one wireguard-go `set` request that applies these peer updates in order.
+
+    Endpoints must be numeric. Raises ValueError for an invalid public key.
+    """
     return "\n".join(["set=1", *(line for update in updates for line in _peer_lines(update))]) + "\n\n"
 
 
@@ -46,12 +49,12 @@ def _peer_lines(update: PeerUpdate) -> Iterator[str]:
 
 
 def answer_errno(answer: str) -> int:
-    """The positive errno of an answer, 0 for success. Raises ValueError when it has none."""
+    """Return the positive errno in a wireguard-go reply, or 0 for success. Raises ValueError if it has none."""
     for line in reversed(answer.splitlines()):
         name, _, value = line.partition("=")
         if name == "errno":
             return abs(int(value))
-    raise ValueError("an answer of the WireGuard socket has no errno line")
+    raise ValueError("a reply from the WireGuard socket has no errno line")
 
 
 @dataclass
@@ -74,7 +77,7 @@ class _PeerDraft:
 
 
 def parse_device(answer: str) -> DeviceState:
-    """The device in an answer to GET. Lines that a newer implementation adds are ignored."""
+    """Parse wireguard-go's reply to a `get` request into the device's state, ignoring unknown lines."""
     peers: dict[str, _PeerDraft] = {}
     current: _PeerDraft | None = None
     public_key: str | None = None

@@ -1,14 +1,13 @@
-"""WireGuard by wireguard-go, steered through its control socket.
+"""The wireguard-go backend, configured through its control socket.
 
-The program is started by us, puts itself in the background and outlives us, so that an agent's restart does not cost a
-packet. Its interface lives exactly as long as the program.
+The agent starts wireguard-go as a daemon that outlives it, so an agent restart loses no packet. The interface exists
+for as long as that process runs.
 """
 
 import asyncio
 import errno
 from collections.abc import Sequence
 from dataclasses import replace
-from ipaddress import ip_address
 from pathlib import Path
 
 from dataplane.diff import SetLink
@@ -19,53 +18,54 @@ from dataplane.rtnetlink.netlink import Netlink
 from dataplane.wireguard import uapi_text
 from dataplane.wireguard.keys import PrivateKey, read_private_key
 from dataplane.wireguard.port import DeviceState, PeerUpdate
+from dataplane.wireguard.resolver import resolved
 
 SOCKET_DIR = Path("/var/run/wireguard")
-"""One folder for all network namespaces of a mount namespace: interface names must be unique over them."""
+"""Shared by all network namespaces in a mount namespace, so interface names must be unique across them."""
 
 _DEADLINE_S = 2.0
 _SILENT_DEADLINE_S = 0.25
-"""For a program that did not answer the last time: who waits for one that hangs keeps the other tunnels waiting."""
+"""The shorter timeout used after a timeout, so that a hung process does not keep delaying the other tunnels."""
 _START_DEADLINE_S = 5.0
 _LIMIT_BYTES = 1 << 22
 
 
 class _Control:
-    """The control socket of one device, kept open; one exchange at a time."""
+    """A persistent connection to one wireguard-go device's control socket, which carries one request at a time."""
 
     def __init__(self, name: str, deadline_s: float) -> None:
         self._name = name
-        self._deadline_s = self._patience_s = deadline_s
+        self._deadline_s = self._timeout_s = deadline_s
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._lock = asyncio.Lock()
 
     async def exchange(self, request: str, what: str) -> str:
-        """The answer to a request. Raises KernelRefused by its errno, KernelTimeout when there is none."""
+        """Send a request and return the reply. Raises KernelRefused for an errno, KernelTimeout without a reply."""
         op = f"{what} on {self._name}"
         try:
-            async with asyncio.timeout(self._patience_s), self._lock:
+            async with asyncio.timeout(self._timeout_s), self._lock:
                 try:
-                    answer = await self._once(request)
+                    reply = await self._once(request)
                 except (EOFError, ConnectionError):
-                    # The program was started anew since the last call; nothing was done on the dead connection.
+                    # wireguard-go restarted since the last call. The old connection applied nothing, so retry.
                     self.close()
-                    answer = await self._once(request)
+                    reply = await self._once(request)
         except TimeoutError as error:
             self.close()
-            waited_s, self._patience_s = self._patience_s, min(self._deadline_s, _SILENT_DEADLINE_S)
+            waited_s, self._timeout_s = self._timeout_s, min(self._deadline_s, _SILENT_DEADLINE_S)
             raise KernelTimeout(op, waited_s) from error
         except (OSError, EOFError) as error:
             self.close()
             detail = f"no wireguard-go answers at {SOCKET_DIR / (self._name + '.sock')}"
             raise KernelRefused(errno.ENODEV, op, detail) from error
-        self._patience_s = self._deadline_s
+        self._timeout_s = self._deadline_s
         try:
-            code = uapi_text.answer_errno(answer)
+            code = uapi_text.answer_errno(reply)
         except ValueError as error:
             raise KernelError(f"{op}: {error}") from error
         if code:
             raise KernelRefused(code, op)
-        return answer
+        return reply
 
     async def _once(self, request: str) -> str:
         if self._streams is None:
@@ -75,15 +75,15 @@ class _Control:
         finished = False
         try:
             if writer.is_closing():
-                raise ConnectionResetError  # which uvloop would make a RuntimeError
+                raise ConnectionResetError  # uvloop would raise RuntimeError on the write
             writer.write(request.encode())
             await writer.drain()
-            answer = (await reader.readuntil(b"\n\n")).decode()
+            reply = (await reader.readuntil(b"\n\n")).decode()
             finished = True
-            return answer
+            return reply
         finally:
             if not finished:
-                self.close()  # also when cancelled: the answer that is still to come must not be taken for the next
+                self.close()  # also on cancellation: a late reply must not be matched to the next request
 
     def close(self) -> None:
         if self._streams is not None:
@@ -92,10 +92,10 @@ class _Control:
 
 
 class UserspaceWireGuard:
-    """The port :class:`~dataplane.wireguard.port.WireGuard`, by wireguard-go."""
+    """Implements :class:`~dataplane.wireguard.port.WireGuard` with wireguard-go."""
 
     def __init__(self, netlink: Netlink, namespace: str | None = None, deadline_s: float = _DEADLINE_S) -> None:
-        """`netlink` must speak to the same namespace."""
+        """Set up the wireguard-go backend for `namespace`, which `netlink` must use too."""
         self._netlink = netlink
         self._namespace = namespace
         self._deadline_s = deadline_s
@@ -104,20 +104,23 @@ class UserspaceWireGuard:
     async def ensure_device(
         self, name: str, private_key_file: Path, listen_port: int | None, mtu: int, alias: str
     ) -> None:
-        """See the port. The private key is read anew each time and not kept."""
+        """Start wireguard-go if needed, and bring its interface up with this key, port, MTU and alias.
+
+        The private key is read on each call and not retained. Raises as `WireGuard.ensure_device` does.
+        """
         key = read_private_key(private_key_file)
         link = await self._netlink.link(name)
         if link is None:
             self._forget(name)
             await start_detached("wireguard-go", name, namespace=self._namespace, deadline_s=_START_DEADLINE_S)
-            # The socket exists already, but is served only once the program has set its own MTU: an answer shows that.
+            # Wait for a reply: wireguard-go serves its socket only after it has set its own MTU.
             await self.read(name)
             link = await self._netlink.link(name)
             if link is None:
-                raise KernelError(f"wireguard-go started but there is no interface {name}: look at its own log")
+                raise KernelError(f"wireguard-go started but there is no interface {name}: see its log")
         elif not link.ours and not await self._is_blank(name):
             raise Conflict(
-                (f"interface {name} exists but is not ours (alias {link.alias!r}): remove or rename it, "
+                (f"interface {name} exists but is not managed by bgplb (alias {link.alias!r}): remove or rename it, "
                  f"or change interface_prefix",)
             )  # fmt: skip
         wanted = Link(name, link.kind, mtu, alias, up=True)
@@ -126,27 +129,24 @@ class UserspaceWireGuard:
         await self._set_key_and_port(name, key, listen_port)
 
     async def read(self, name: str) -> DeviceState:
-        """See the port."""
-        answer = await self._control(name).exchange(uapi_text.GET, "get")
+        reply = await self._control(name).exchange(uapi_text.GET, "get")
         try:
-            return uapi_text.parse_device(answer)
+            return uapi_text.parse_device(reply)
         except ValueError as error:
-            raise KernelError(f"{name}: wireguard-go answered what can't be read: {error}") from error
+            raise KernelError(f"{name}: invalid reply from wireguard-go: {error}") from error
 
     async def update(self, name: str, peers: Sequence[PeerUpdate]) -> None:
-        """See the port. An endpoint that is a name is resolved here, once, before anything is written."""
         if not peers:
             return
-        resolved = [await self._resolved(update) for update in peers]
-        await self._control(name).exchange(uapi_text.set_peers(resolved), "set peers")
+        numeric = [await resolved(update, self._deadline_s) for update in peers]
+        await self._control(name).exchange(uapi_text.set_peers(numeric), "set peers")
 
     async def close(self) -> None:
-        """See the port."""
         for name in list(self._controls):
             self._forget(name)
 
     async def _set_key_and_port(self, name: str, key: PrivateKey, listen_port: int | None) -> None:
-        # The link is up by now: a port is only bound, and so only refused, on an interface that is up.
+        # The link must be up first: only then is the port bound and a conflict detected.
         device = await self.read(name)
         if device.public_key != key.public:
             await self._control(name).exchange(uapi_text.set_device(private_key=key), "set private key")
@@ -158,36 +158,16 @@ class UserspaceWireGuard:
             if error.errno != errno.EADDRINUSE:
                 raise
             raise Conflict(
-                (f"UDP port {listen_port} for {name} is taken: stop what holds it (ss -lunp), or change portBase",)
+                (f"UDP port {listen_port} for {name} is taken: stop its process (ss -lunp), or change portBase",)
             ) from error
 
     async def _is_blank(self, name: str) -> bool:
-        """Whether it is a device without key and peers: ours, from a start that died before it was given its alias."""
+        """Whether the device has no key and no peers, which means that we crashed before setting its alias."""
         try:
             device = await self.read(name)
         except KernelRefused:
             return False
         return device.public_key is None and not device.peers
-
-    async def _resolved(self, update: PeerUpdate) -> PeerUpdate:
-        if update.endpoint is None:
-            return update
-        host, _, port = update.endpoint.rpartition(":")
-        host = host.strip("[]")
-        try:
-            ip_address(host)
-            return update
-        except ValueError:
-            pass
-        try:
-            async with asyncio.timeout(self._deadline_s):
-                found = await asyncio.get_running_loop().getaddrinfo(host, int(port))
-        except TimeoutError as error:
-            raise KernelTimeout(f"resolving {host}", self._deadline_s) from error
-        except (OSError, ValueError) as error:
-            raise KernelRefused(errno.EINVAL, f"endpoint {update.endpoint}", f"can't be resolved: {error}") from error
-        address = found[0][4][0]
-        return replace(update, endpoint=f"[{address}]:{port}" if ":" in str(address) else f"{address}:{port}")
 
     def _control(self, name: str) -> _Control:
         if name not in self._controls:

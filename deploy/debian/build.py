@@ -2,8 +2,9 @@
 
     python deploy/debian/build.py [--sign KEY]
 
-They are a repository for apt, signed if gpg has that key.
-The same commit gives the same packages on another day and in another folder.
+The output directory is an apt repository, signed if --sign names a gpg key. Its subdirectories `server` and `gateway`
+hold the packages for one host each. The packages are for the release and architecture of the build host.
+The build is reproducible: the packages do not depend on the date or the checkout path.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ import subprocess
 import sys
 import tempfile
 from datetime import UTC, datetime
-from importlib.metadata import version as distribution
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
@@ -30,46 +30,73 @@ import repository
 from contents import ROOT
 from steps import SetupError, run_logged, say
 
+from orchestrator.version import RELEASE
+
 HERE = Path(__file__).resolve().parent
 OUT = ROOT / "build" / "packages"
 ROLES = {"bgplb-orchestrator": "orchestrator", "bgplb-edge": "edge-agent", "bgplb-gateway": "node-agent"}
-"""Packages with a service, and its role."""
+"""The daemon that each service package runs."""
+UNITS = {
+    **{f"bgplb-{daemon}": package for package, daemon in ROLES.items()},
+    "bgplb-join": "bgplb-orchestrator",
+    "etcd": "bgplb-orchestrator",
+}
+"""The package of each unit. The other units are needed by several roles, and are in `bgplb`."""
 SCRIPTS = {"bgplb": "bgplb", "bgplb-orchestrator": "orchestrator", "bgplb-edge": "agent", "bgplb-gateway": "agent"}
-"""Whose maintainer scripts a package has."""
+"""Base name of each package's maintainer scripts."""
+HOSTS = {
+    "server": ("bgplb", "bgplb-orchestrator", "bgplb-edge", "bgplb-server"),
+    "gateway": ("bgplb", "bgplb-gateway"),
+}
+"""The packages for `bgplb init` and for `bgplb join`."""
 ALSO = "Section: net\nPriority: optional\nMaintainer: the maintainers of bgplb\n"
 
 
 def git(*words: str) -> str:
-    """An answer of git. Raises SetupError where this is no clone."""
+    """Run git and return its output. Raises SetupError outside a git checkout."""
     done = subprocess.run(["git", "-C", str(ROOT), *words], capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise SetupError(f"the packages' version is that of a commit: {done.stderr.strip()}")
+        raise SetupError(f"cannot derive the package version from git: {done.stderr.strip()}")
     return done.stdout.strip()
 
 
 def version_of(project: str, committed_s: int, commit: str, changed: bool) -> str:
-    """A version for dpkg: a later commit is newer, and a release newer than what was before it."""
-    # Python's 0.1.0.dev0 and 0.1.0rc1 are before 0.1.0; for dpkg so is what a tilde begins.
+    """Build a Debian version that sorts by commit time, with pre-releases before their release."""
+    # Python sorts 0.1.0.dev0 and 0.1.0rc1 before 0.1.0; dpkg needs a tilde for that.
     upstream = re.sub(r"\.?(dev|a|b|rc)(?=\d)", r"~\1", project)
     when = datetime.fromtimestamp(committed_s, UTC)
     return f"{upstream}+{when:%Y%m%d%H%M%S}.{commit}{'+changed' if changed else ''}"
 
 
 def role(root: Path, name: str) -> None:
-    """Put a role's service there, and an example of its configuration."""
-    unit = root / "usr/lib/systemd/system" / f"bgplb-{ROLES[name]}.service"
-    unit.parent.mkdir(parents=True)
-    shutil.copyfile(ROOT / "deploy/systemd" / unit.name, unit)
+    """Install the example configuration of the package `name` into `root`."""
     examples = root / "usr/share/doc" / name / "examples"
     examples.mkdir(parents=True)
     (examples / f"{ROLES[name]}.yaml").write_text(program.example(ROLES[name]))
     if name == "bgplb-orchestrator":
         (root / "etc/bgplb/manifests").mkdir(parents=True)
-        shutil.copytree(ROOT / "deploy/systemd/etcd.service.d", unit.parent / "etcd.service.d")
+
+
+def units(root: Path, name: str) -> None:
+    """Install the systemd units and drop-ins of the package `name` into `root`."""
+    source = ROOT / "deploy/systemd"
+    for path in filter(Path.is_file, source.rglob("*")):
+        relative = path.relative_to(source)
+        if UNITS.get(relative.parts[0].partition(".")[0], "bgplb") == name:
+            shutil.copyfile(path, program.put(root / "usr/lib/systemd/system" / relative))
+
+
+def group_by_host() -> None:
+    """Hard-link each host's packages into one directory, for `apt-get install ./server/*.deb`."""
+    for host, names in HOSTS.items():
+        (OUT / host).mkdir()
+        for name in names:
+            (package,) = OUT.glob(f"{name}_*.deb")
+            (OUT / host / package.name).hardlink_to(package)
 
 
 def pack(root: Path, stanza: str, version: str, committed_s: int) -> None:
-    """Write a package of the files in `root`; `stanza` is what `control` says of it."""
+    """Build a .deb from the files in `root`; `stanza` is its paragraph of the `control` file."""
     name = stanza.split()[1]
     documents = root / "usr/share/doc" / name
     documents.mkdir(parents=True, exist_ok=True)
@@ -81,8 +108,10 @@ def pack(root: Path, stanza: str, version: str, committed_s: int) -> None:
     control.mkdir()
     text = stanza.replace("Architecture: any", f"Architecture: {architecture.stdout.strip()}")
     text = text.replace("Depends:", f"Version: {version}\nInstalled-Size: {size}\n{ALSO}Depends:", 1)
+    # pip chose the wheels for this Python and this C library.
+    text = text.replace("@python@", contents.PYTHON).replace("@libc@", platform.libc_ver()[1])
     (control / "control").write_text(text.replace("@version@", version).strip() + "\n")
-    for script in HERE.glob(f"{SCRIPTS[name]}.p*"):
+    for script in HERE.glob(f"{SCRIPTS.get(name, name)}.p*"):
         made = control / script.suffix[1:]
         made.write_text(script.read_text().replace("@role@", ROLES.get(name, "")))
         made.chmod(0o755)
@@ -94,17 +123,15 @@ def pack(root: Path, stanza: str, version: str, committed_s: int) -> None:
 
 
 def build(key: str | None) -> None:
-    """Make all packages, and what apt needs to follow them; `key` signs that.
+    """Build all packages and the apt index, signed with `key` if given.
 
     Raises:
-        SetupError: there is no Python of Debian 12's version, this is no clone, or a package cannot be had.
+        SetupError: Python is not the distribution's, this is not a git checkout, or a dependency is unavailable.
     """
-    python = ".".join(platform.python_version_tuple()[:2])
-    if python != contents.PYTHON:
-        raise SetupError(f"the packages are for Debian 12's Python {contents.PYTHON}, and .venv has {python}")
+    contents.check_python()
     when, commit = git("log", "-1", "--format=%ct %h", "--abbrev=10").split()
     committed_s = int(when)
-    version = version_of(distribution("bgplb"), committed_s, commit, bool(git("status", "--porcelain")))
+    version = version_of(RELEASE, committed_s, commit, bool(git("status", "--porcelain")))
     os.environ["SOURCE_DATE_EPOCH"] = when  # for dpkg-deb
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
@@ -115,8 +142,13 @@ def build(key: str | None) -> None:
             say(f"packages: {package}")
             root = folder / package
             root.mkdir(mode=0o755)
-            role(root, package) if package in ROLES else program.install(root, folder)
+            if package == "bgplb":
+                program.install(root, folder)
+            elif package in ROLES:
+                role(root, package)
+            units(root, package)
             pack(root, stanza, version, committed_s)
+    group_by_host()
     repository.index(OUT, committed_s)
     if key:
         repository.sign(OUT, key)
@@ -126,7 +158,7 @@ def build(key: str | None) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sign", metavar="KEY", help="name or address of a key that gpg has")
+    parser.add_argument("--sign", metavar="KEY", help="name or email address of the gpg signing key")
     os.umask(0o022)
     try:
         build(parser.parse_args().sign)

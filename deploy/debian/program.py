@@ -1,4 +1,4 @@
-"""What is in the package `bgplb`: a virtual environment below /usr/lib/bgplb, the command, and what explains it."""
+"""Contents of the `bgplb` package: a virtual environment in /usr/lib/bgplb, the commands and documentation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PLACE = Path("usr/lib/bgplb")
 PACKAGES = PLACE / "lib" / f"python{contents.PYTHON}" / "site-packages"
 COMMANDS = ("bgplb", "kubectl-bgplb")
 SETTINGS = f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {contents.PYTHON}\n"
-"""The file that makes a folder an environment (site in Python's library reference)."""
+"""Content of pyvenv.cfg, which marks a directory as a virtual environment."""
 LAUNCHER = f"""#!/{PLACE}/bin/python3 -IB
 from orchestrator.cli.main import main
 
@@ -28,12 +28,12 @@ main()
 
 
 def example(role: str) -> str:
-    """A configuration to begin with, as `bgplb config example` prints it."""
+    """A role's example configuration, as printed by `bgplb config example`."""
     return example_text(model_of(role), role)
 
 
 def install(root: Path, folder: Path) -> None:
-    """Put all of it into `root`; `folder` is for what is made on the way."""
+    """Install the package's files into `root`, using `folder` for temporary files."""
     contents.libraries(root / PACKAGES)
     contents.product(root / PACKAGES, folder)
     contents.compile_in(root, str(PACKAGES))
@@ -47,35 +47,32 @@ def install(root: Path, folder: Path) -> None:
         path.chmod(0o755)
         (root / "usr/bin" / name).symlink_to(Path("..") / PLACE.relative_to("usr") / "bin" / name)
     (root / "etc/bgplb").mkdir(parents=True)
-    # Of both agents' packages, and two packages can't have the same file.
-    unit = put(root / "usr/lib/systemd/system/bgplb-bird.service")
-    shutil.copyfile(ROOT / "deploy/systemd" / unit.name, unit)
-    _explain(root)
+    _install_docs(root)
 
 
-def _explain(root: Path) -> None:
-    """Put completion for bash there, the manual page, the changes, and what a monitoring system can read."""
+def _install_docs(root: Path) -> None:
+    """Install bash completion, the man page, the changelog and the monitoring examples."""
     words = {"prog_name": "bgplb", "complete_var": COMPLETE, "shell": "bash"}
     put(root / "usr/share/bash-completion/completions/bgplb").write_text(get_completion_script(**words) + "\n")
-    pressed(root / "usr/share/man/man1/bgplb.1.gz", manual((ROOT / "docs/cli.md").read_text()))
+    pressed(root / "usr/share/man/man1/bgplb.1.gz", manual((ROOT / "docs/reference/cli.md").read_text()))
     documents = root / "usr/share/doc/bgplb"
     pressed(documents / "changelog.gz", (ROOT / "CHANGELOG.md").read_text())
     shutil.copytree(ROOT / "deploy/monitoring", documents / "examples")
 
 
 def put(path: Path) -> Path:
-    """The path, with its folder made."""
+    """Create the parent directory and return `path`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     return path
 
 
 def pressed(path: Path, text: str) -> None:
-    """Write a text compressed, as dpkg's policy has it for manuals."""
+    """Write gzip-compressed text, as Debian policy requires for man pages."""
     put(path).write_bytes(gzip.compress(text.encode(), mtime=0))
 
 
 def manual(page: str) -> str:
-    """A manual page (man(7)) of what docs/cli.md says of each command."""
+    """Convert the text of docs/reference/cli.md to a man(7) page."""
     sections = re.findall(r"^## ([^\n]+)\n\n```\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     lines = [".TH BGPLB 1", ".SH NAME", "bgplb \\- failover of public address pools between BGP gateways"]
     for title, text in [("DESCRIPTION", HELP.replace("\b\n", "")), *sections]:

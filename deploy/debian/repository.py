@@ -1,4 +1,4 @@
-"""Make the folder of packages a repository that apt can follow, signed if a key is named."""
+"""Turns a directory of packages into an apt repository, optionally signed."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from pathlib import Path
 from steps import SetupError
 
 KEYRING = "bgplb.gpg"
-"""The public key beside the packages, as machines need it."""
+"""File name of the public signing key, exported next to the packages."""
 
 
 def output(*command: str) -> bytes:
-    """What a program prints. Raises SetupError."""
+    """Run a command and return its stdout. Raises SetupError."""
     try:
         return subprocess.run(command, capture_output=True, check=True).stdout
     except FileNotFoundError:
-        raise SetupError(f"there is no {command[0]}: apt-get install {command[0]}") from None
+        raise SetupError(f"{command[0]} is not installed: apt-get install {command[0]}") from None
     except subprocess.CalledProcessError as error:
         raise SetupError(f"{command[0]}: {error.stderr.decode(errors='replace').strip()}") from None
 
 
 def index(folder: Path, committed_s: int) -> None:
-    """Write Packages and Release, as wiki.debian.org/DebianRepository/Format has a flat repository."""
+    """Write Packages and Release for a flat repository (wiki.debian.org/DebianRepository/Format)."""
     stanzas = []
     for package in sorted(folder.glob("*.deb")):
         data = package.read_bytes()
@@ -39,7 +39,7 @@ def index(folder: Path, committed_s: int) -> None:
 
 
 def sign(folder: Path, key: str) -> None:
-    """Write InRelease, and the public key beside it. Raises SetupError, such as for a key that is not there."""
+    """Write InRelease and export the public key. Raises SetupError, for example if the key is unknown."""
     clear = output("gpg", "--batch", "--local-user", key, "--clearsign", "--output", "-", str(folder / "Release"))
     (folder / "InRelease").write_bytes(clear)
     (folder / KEYRING).write_bytes(output("gpg", "--batch", "--export", key))

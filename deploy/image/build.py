@@ -2,7 +2,7 @@
 
     python deploy/image/build.py
 
-The same packages and the same sources give the same digest. What is in it is listed in build/image.cdx.json.
+The same packages and sources give the same digest. The SBOM is written to build/image.cdx.json.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import os
 import platform
 import sys
 import tempfile
-from importlib.metadata import version as distribution
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "setup"))
@@ -21,6 +20,8 @@ import oci
 from contents import ROOT
 from steps import SetupError, say
 
+from orchestrator.version import RELEASE, build_version
+
 OUT = ROOT / "build" / "image.tar"
 LIST = ROOT / "build" / "image.cdx.json"
 CONFIG = {
@@ -28,18 +29,17 @@ CONFIG = {
     "User": f"{contents.USER}:{contents.USER}",
     "WorkingDir": "/",
     "Env": ["PATH=/usr/bin", "LANG=C.UTF-8"],
+    "Labels": {"org.opencontainers.image.version": build_version(ROOT)},
 }
 
 
 def build() -> None:
-    """Make the layers, what changes least first, and pack them.
+    """Build the layers, least frequently changed first, and write the archive.
 
     Raises:
-        SetupError: there is no Python of the image's version, or a package cannot be had.
+        SetupError: Python is not the distribution's, or a package is unavailable.
     """
-    version = ".".join(platform.python_version_tuple()[:2])
-    if version != contents.PYTHON:
-        raise SetupError(f"the image has Debian 12's Python {contents.PYTHON}, and .venv has {version}")
+    contents.check_python()
     with tempfile.TemporaryDirectory(prefix="bgplb-image-") as name:
         folder = Path(name)
         system, libraries, product = layers = [folder / each for each in ("system", "libraries", "product")]
@@ -57,7 +57,7 @@ def build() -> None:
         listed = contents.bill([libraries, product], folder / "archives")
         LIST.write_text(listed)
         say("image: packing")
-        digest = oci.write(OUT, f"bgplb:{distribution('bgplb')}", platform.machine(), CONFIG, layers, contents.OWNED)
+        digest = oci.write(OUT, f"bgplb:{RELEASE}", platform.machine(), CONFIG, layers, contents.OWNED)
     size = OUT.stat().st_size / 2**20
     say(f"image: {OUT.relative_to(ROOT)}, {size:.0f} MiB, {digest}; its packages are in {LIST.relative_to(ROOT)}")
 

@@ -1,4 +1,4 @@
-"""What is in the image: a folder of Debian's packages, one of the locked Python packages, and one of bgplb itself.
+"""Builds the image's layers: Debian packages, locked Python packages and bgplb itself.
 
 Nothing in them is run, so neither root nor an engine is needed.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import platform
 import shutil
 import subprocess
 import sys
@@ -16,18 +17,18 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from steps import run_logged
+from steps import SetupError, run_logged
 
 ROOT = Path(__file__).resolve().parents[2]
 LOG = ROOT / "build" / "contents.log"
-PYTHON = "3.11"
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 DEBIAN = ("base-files", f"python{PYTHON}-minimal", f"libpython{PYTHON}-stdlib", "libstdc++6")
-"""What Debian 12 brings; what these need comes along."""
+"""Debian packages to include, along with their dependencies."""
 INSTALLERS = ("dpkg", "mawk", "tar")
-"""Of that, what only a machine needs that packages are installed on."""
+"""Dependencies that are dropped because only package installation needs them."""
 UNREAD = ("usr/share/man", "usr/share/info", "usr/share/locale", "usr/share/lintian", "usr/share/doc-base")
 PACKAGES = Path("usr/lib/python3/dist-packages")
-"""Where Debian's Python looks."""
+"""The site-packages directory of Debian's Python."""
 USER = 10077
 OWNED = {"var/lib/bgplb": USER, "run/bgplb": USER}
 LAUNCHER = f"""#!/usr/bin/python{PYTHON} -I
@@ -40,8 +41,20 @@ PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input"]
 SOURCES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "fsm", "birdctl", "dataplane", "orchestrator")
 
 
+def check_python() -> None:
+    """Raise SetupError unless the distribution has this Python version, which wheels and bytecode are built for."""
+    if Path(f"/usr/bin/python{PYTHON}").exists():
+        return
+    known = subprocess.run(["apt-cache", "show", f"python{PYTHON}-minimal"], capture_output=True, check=False)
+    if b"Package:" not in known.stdout:
+        raise SetupError(
+            f".venv has Python {PYTHON}, and apt knows no package python{PYTHON}: run apt-get update, install "
+            "python3-venv, remove .venv and run make again with PYTHON=/usr/bin/python3"
+        )
+
+
 def debian(root: Path, folder: Path) -> None:
-    """Unpack Debian's packages into `root`, as apt chooses and checks them for a machine that has none."""
+    """Unpack the Debian packages into `root`. apt resolves and verifies them as if for an empty system."""
     archives, status = folder / "archives", folder / "status"
     (archives / "partial").mkdir(parents=True)
     status.touch()
@@ -59,7 +72,8 @@ def debian(root: Path, folder: Path) -> None:
         ["apt-get", *options, "install", "-y", "--download-only", *DEBIAN], LOG, "cannot fetch Debian's packages"
     )
     for name in INSTALLERS:
-        next(archives.glob(f"{name}_*")).unlink()
+        for archive in archives.glob(f"{name}_*"):
+            archive.unlink()
     known = root / "var/lib/dpkg/status.d"
     for archive in sorted(archives.glob("*.deb")):
         run_logged(["dpkg-deb", "--extract", str(archive), str(root)], LOG, f"cannot unpack {archive.name}")
@@ -77,7 +91,7 @@ def debian(root: Path, folder: Path) -> None:
 
 
 def libraries(place: Path) -> None:
-    """Install what production runs with: requirements-run.lock, each file by its hash, without what only builds."""
+    """Install requirements-run.lock into `place`, verifying hashes, and remove build-only packages."""
     _install(place, "--no-deps", "--require-hashes", "-r", str(ROOT / "requirements-run.lock"))
     for name in BUILD_ONLY:
         for found in place.glob(f"{name}*"):
@@ -85,9 +99,9 @@ def libraries(place: Path) -> None:
 
 
 def product(place: Path, folder: Path) -> None:
-    """Install this repository's own packages; `folder` is for what is made on the way."""
+    """Build bgplb and install it into `place`, using `folder` for temporary files."""
     source, wheels = folder / "source", folder / "wheels"
-    for name in (*SOURCES, "deploy/lab"):
+    for name in (*SOURCES, "deploy/lab", "deploy/systemd", "deploy/monitoring"):
         found = ROOT / name
         (source / name).parent.mkdir(parents=True, exist_ok=True)
         if found.is_dir():
@@ -101,14 +115,14 @@ def product(place: Path, folder: Path) -> None:
 
 def _install(place: Path, *what: str) -> None:
     run_logged([*PIP, "install", "--no-compile", "--target", str(place), *what], LOG, "cannot install Python packages")
-    # Scripts begin with the path of this machine's Python, and the records have their hashes.
+    # Not reproducible: scripts contain the build host's Python path, and RECORD files contain their hashes.
     shutil.rmtree(place / "bin", ignore_errors=True)
     for record in place.glob("*.dist-info/RECORD"):
         record.unlink()
 
 
 def command(root: Path) -> None:
-    """Put the command there, and the two folders that it writes to."""
+    """Install the `bgplb` launcher and create its state and runtime directories."""
     path = root / "usr/bin/bgplb"
     path.parent.mkdir(parents=True)
     path.write_text(LAUNCHER)
@@ -118,26 +132,28 @@ def command(root: Path) -> None:
 
 
 def compile_in(root: Path, name: str) -> None:
-    """Compile all below `root/name`, since nobody can write there later; the same text gives the same bytes."""
-    # Most of the client of Kubernetes is types of objects that we never load.
+    """Compile `root/name` to reproducible bytecode, since it is read-only at run time."""
+    # Skip the Kubernetes client's models and APIs, which bgplb never imports.
     options = ["-q", "--invalidation-mode", "unchecked-hash", "-x", r"/kubernetes/.*/(models|api)/|/test/"]
     command = ["env", "PYTHONHASHSEED=0", sys.executable, "-m", "compileall", *options]
     run_logged([*command, "-s", str(root), "-p", "/", str(root / name)], LOG, f"cannot compile {name}")
 
 
 def components(roots: list[Path], archives: Path) -> Iterator[dict[str, Any]]:
-    """Each package in the image, as CycloneDX has it."""
+    """Yield a CycloneDX component for each package in the image."""
+    system = platform.freedesktop_os_release()
+    vendor, release = system["ID"], system.get("VERSION_ID", "unstable")
     for archive in sorted(archives.glob("*.deb")):
         fields = ["--show", "--showformat=${Package}\n${Version}\n${Architecture}"]
         answer = subprocess.run(["dpkg-deb", *fields, str(archive)], capture_output=True, text=True, check=True)
         name, version, architecture = answer.stdout.split("\n")
-        purl = f"pkg:deb/debian/{quote(name)}@{quote(version)}?arch={architecture}&distro=debian-12"
+        purl = f"pkg:deb/{vendor}/{quote(name)}@{quote(version)}?arch={architecture}&distro={vendor}-{release}"
         digest = hashlib.sha256(archive.read_bytes()).hexdigest()
         hashes = [{"alg": "SHA-256", "content": digest}]
         yield {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl, "hashes": hashes}
     places = [str(root / PACKAGES) for root in roots]
     for found in sorted(distributions(path=places), key=lambda each: each.name.lower()):
-        purl = f"pkg:pypi/{found.name.lower().replace('_', '-')}@{found.version}"
+        purl = f"pkg:pypi/{found.name.lower().replace('_', '-')}@{quote(found.version)}"
         yield {"type": "library", "bom-ref": purl, "name": found.name, "version": found.version, "purl": purl}
 
 

@@ -1,6 +1,6 @@
-"""An image as an OCI archive, which podman, containerd and skopeo read, and Docker's own `load` as well.
+"""Writes an OCI image archive that podman, containerd, skopeo and `docker load` can read.
 
-Times, owners' names and the order of files are left out, so that the same folders give the same digest.
+Timestamps, owner names and file order are normalized, so the same directories give the same digest.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 @dataclass
 class Blobs:
-    """What the archive holds, by digest."""
+    """The archive's blobs, by digest."""
 
     kept: dict[str, bytes] = field(default_factory=dict)
 
     def add(self, data: bytes, media: str) -> dict[str, Any]:
-        """Keep it; the descriptor by which others refer to it."""
+        """Store a blob and return its OCI descriptor."""
         digest = hashlib.sha256(data).hexdigest()
         self.kept[digest] = data
         return {"mediaType": MEDIA + media, "digest": f"sha256:{digest}", "size": len(data)}
 
 
 def packed(folder: Path, owned: Mapping[str, int]) -> bytes:
-    """A layer's tar. All belongs to root, but for folders in `owned`: path -> user and group."""
+    """Pack a layer as a tar. Root owns everything except the paths in `owned` (path -> UID and GID)."""
 
     def plain(info: tarfile.TarInfo) -> tarfile.TarInfo:
         owner = owned.get(info.name.removeprefix("./"), 0)
@@ -51,7 +51,7 @@ def packed(folder: Path, owned: Mapping[str, int]) -> bytes:
 def write(
     out: Path, name: str, machine: str, config: Mapping[str, Any], layers: Sequence[Path], owned: Mapping[str, int]
 ) -> str:
-    """Write the archive; the image's digest. `name` is NAME:TAG, `machine` as the kernel calls it."""
+    """Write the archive and return the image digest. `name` is NAME:TAG; `machine` is as in `uname -m`."""
     blobs = Blobs()
     contents, found = [], []
     for layer in layers:

@@ -1,7 +1,7 @@
-"""Write what Kubernetes is told of us: `python deploy/kubernetes/generate.py [GROUP]`.
+"""Generate the Kubernetes manifests: `python deploy/kubernetes/generate.py [GROUP]`.
 
-The definitions in `chart/crds` come from the models, and `base/objects.yaml` is what helm makes of the chart. With a
-domain of your own in the place of networking.example.net it is a copy of all of it, in build/kubernetes.
+The CRDs in `chart/crds` come from the models, and `base/objects.yaml` is the chart rendered by helm. With an API group
+other than networking.example.net, a copy of both directories is written to build/kubernetes instead.
 """
 
 import shutil
@@ -18,7 +18,7 @@ PINNED = HERE.parent / "setup" / "pinned.py"
 
 
 def copied(group: str) -> Path:
-    """A folder with the chart and the base, and that group in each file."""
+    """Copy the chart and the base to build/kubernetes, replacing the API group in every file."""
     shutil.rmtree(COPY, ignore_errors=True)
     for name in ("chart", "base"):
         shutil.copytree(HERE / name, COPY / name)
@@ -28,7 +28,7 @@ def copied(group: str) -> Path:
 
 
 def rendered(helm: str, chart: Path) -> str:
-    """All objects of the chart, with everything in it that is optional and that each Kubernetes knows."""
+    """Render the chart with its CRDs and all optional parts that every supported Kubernetes version accepts."""
     options = ["--namespace=bgplb-system", "--include-crds", "--set=nodes=true"]
     return subprocess.run(
         [helm, "template", "bgplb", str(chart), *options], capture_output=True, text=True, check=True
@@ -36,7 +36,7 @@ def rendered(helm: str, chart: Path) -> str:
 
 
 def main() -> None:
-    """Write them."""
+    """Write the CRDs and the rendered chart."""
     group = (sys.argv[1:] or [GROUP])[0]
     folder = HERE if group == GROUP else copied(group)
     for name, text in files(group).items():

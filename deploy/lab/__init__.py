@@ -1,7 +1,10 @@
-"""The lab: a small network of namespaces in which the real daemons fail over for real.
+"""The lab: runs the real daemons in a small network of Linux namespaces and injects faults.
 
-A *machine* of the lab is one process tree in network, process, mount, host-name and IPC namespaces of its own. The
-machines are wired by bridges inside one more namespace, the *fabric*. Nothing is created in the network namespace that
-the lab is started from. `topology` says what a lab is, `standard` which one it is, `lab` makes and removes it,
-`faults` breaks it, `probes` counts packets, `checks` and `report` judge and tell.
+A lab host (`Machine`) is a process tree with its own network, PID, mount, UTS and IPC namespaces. Hosts are connected
+by bridges in one more namespace, the *fabric*. Nothing is created in the caller's network namespace.
+
+In names and JSON keys, `floor` is the *baseline*: the time that BIRD and BFD alone need to withdraw a route after a
+fault. README.md lists the modules.
 """
+
+import dataplane.aliases  # noqa: F401  (installs the import hook)

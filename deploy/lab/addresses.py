@@ -1,6 +1,6 @@
-"""Names, prefixes and addresses of the standard lab: for those who build it and write its files.
+"""Names, prefixes and addresses used to build the standard lab.
 
-All others ask the lab's own `Topology`.
+Code that works on a running lab should read them from its `Topology` instead.
 """
 
 from dataclasses import dataclass
@@ -9,36 +9,38 @@ POOL = "external-ip-pool-1"
 AGGREGATE, AGGREGATE_IPV6 = "192.0.2.0/24", "2001:db8:2::/48"
 POOL_PREFIXES = ("192.0.2.0/26", "2001:db8:2::/64")
 UPPER_HALF = ("192.0.2.32/27", "2001:db8:2:0:8000::/65")
-"""The part of the pool that a second edge attracts."""
+"""The more specific prefixes that the second edge announces to transit."""
 FLOOR_PREFIX = "192.0.2.240/28"
 SERVICE, SERVICE_IPV6 = "192.0.2.10", "2001:db8:2::10"
 SECOND_SERVICE, SECOND_SERVICE_IPV6 = "192.0.2.42", "2001:db8:2:0:8000::10"
-"""The same service in the upper half."""
+"""The service's addresses in the upper half of the pool."""
 SERVICES, SECOND_SERVICES = (SERVICE, SERVICE_IPV6), (SECOND_SERVICE, SECOND_SERVICE_IPV6)
 UDP_PORT, TCP_PORT = 7, 8080
+BULK_PORT = 8081
+"""Bulk transfers, in labs with a rate limit."""
 POD, POD_IPV6 = "10.244.1.10", "fd10:244:1::10"
 CLIENT = "198.51.100.10"
 OUTSIDE_IPV6 = "2001:db8:b{}"
-"""Behind a NAT box, by its number."""
+"""IPv6 prefix behind a NAT box; format it with the box's number."""
 EDGE_ASN, TRANSIT_ASN, GATEWAY_ASN = 64512, 64601, 64513
 
 GATEWAYS = {"gw-a": "10.10.0.11", "gw-b": "10.10.0.12", "gw-c": "10.10.0.14"}
-"""All gateways that there can be, with their addresses on the cluster LAN; a lab has the first two, or all."""
+"""Cluster LAN address of each gateway. A lab has the first two, or all three."""
 WORKER = "10.10.0.13"
 PROBED = dict(zip(GATEWAYS, ("10.78.0.1/32", "10.78.0.2/32", "10.78.0.3/32"), strict=True))
-"""What each gateway announces as long as its session lives, whatever it owns."""
+"""Probe prefix of each gateway, announced while its BGP session is up, whether or not it owns a pool."""
 ETCD = {"etcd-1": "10.99.0.11", "etcd-2": "10.99.0.12", "etcd-3": "10.99.0.13"}
 CONTROL_PLANE, WORKER_MANAGEMENT = "10.99.0.51", "10.99.0.61"
-"""In a lab with a Kubernetes cluster."""
+"""Management addresses that exist only in a lab with Kubernetes."""
 ORCHESTRATORS = {"orch-1": "10.99.0.21", "orch-2": "10.99.0.22", "orch-3": "10.99.0.23"}
 
 
 @dataclass(frozen=True)
 class Site:
-    """Where an edge stands: its wires and the addresses on them.
+    """The links and addresses of one edge.
 
-    `underlay`: on the wire to each NAT box the edge's address and the box's, of a /30; `underlay_ipv6` is that wire's
-    prefix by the number of the NAT box. `attracts`: prefixes that it announces besides the aggregates.
+    `underlay`: per NAT box, the edge's and the box's address in a /30. `underlay_ipv6`: that link's IPv6 prefix, with a
+    placeholder for the box's number. `attracts`: prefixes announced to transit in addition to the aggregates.
     """
 
     name: str
@@ -50,7 +52,7 @@ class Site:
     underlay: dict[str, tuple[str, str]]
     underlay_ipv6: str
     tag: str = "edge"
-    """Beginning of its bridges' names."""
+    """Identifies the edge in bridge names."""
     attracts: tuple[str, ...] = ()
 
 
@@ -86,6 +88,6 @@ SITES = (
         attracts=UPPER_HALF,
     ),
 )
-"""All edges that there can be; a lab has the first, or more of them."""
+"""The available edges; a lab with N edges uses the first N."""
 NAT_BOXES = {"a": 1, "b": 2, "c": 3}
-"""Letter and number of each: one for each gateway."""
+"""Letter and number of each gateway's NAT box."""

@@ -1,8 +1,14 @@
-"""What must hold at the end of a demo: named predicates over collected facts. Pure."""
+"""Pass/fail checks of the failover demo, written as pure functions of its measurements.
+
+A pool's owner is the gateway that serves its addresses. An epoch is a number that rises with each assignment of a pool
+to a gateway, so that stale ones can be rejected. The BFD baseline is the time that BIRD and BFD alone need to withdraw
+a failed gateway's route.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from bgplb_lab.conditions import IDEAL, Conditions
 from bgplb_lab.counting import Counts
 from bgplb_lab.observe import Steering
 from bgplb_lab.topology import Profile
@@ -16,7 +22,12 @@ RETURN_LIMIT_S = 10.0
 
 @dataclass(frozen=True)
 class Facts:
-    """Everything that a demo saw. `moved_*` are probe numbers of the drain, None when the move was not seen."""
+    """The measurements of one failover demo, which the checks evaluate.
+
+    `baseline`: probe counts before the fault. `floor_ms`: the time that BIRD and BFD alone took to withdraw the failed
+    gateway's route. `moved_first`, `moved_last`: probe numbers at the start and end of the planned move, or None if it
+    was not observed.
+    """
 
     owner: str
     target: str
@@ -37,13 +48,14 @@ class Facts:
     foreign_before: Mapping[str, str]
     foreign_after: Mapping[str, str]
     given_before: Mapping[str, str]
-    """Addresses that the cluster's Services had; empty where there is no cluster."""
+    """Addresses assigned to the Kubernetes Services; empty without a cluster."""
     given_after: Mapping[str, str]
+    network: Conditions = IDEAL
 
 
 @dataclass(frozen=True)
 class Check:
-    """The verdict on one thing."""
+    """The name, pass/fail result and explanation of one check in a demo, scenario or benchmark."""
 
     name: str
     ok: bool
@@ -54,92 +66,99 @@ Verdict = tuple[bool, str]
 
 
 def baseline_is_clean(facts: Facts) -> Verdict:
-    """Before the fault every probe is answered, or the rest measures something else."""
+    """Check that no probe was lost before the power cut, so that later loss can be attributed to the cut."""
     return facts.baseline.sent > 0 and facts.baseline.lost == 0, lost_text(facts.baseline)
 
 
 def fault_was_felt(facts: Facts) -> Verdict:
-    """A cut that costs no packet was no cut."""
+    """Check that the power cut caused an outage, which proves that it took effect."""
     return facts.outage.outage_ms > 0, f"outage {facts.outage.outage_ms:.0f} ms"
 
 
 def states_in_order(facts: Facts) -> Verdict:
-    """An unplanned move passes all its states, each once."""
+    """Check that the pool passed through each failover state once, in order."""
     return facts.states == UNPLANNED, " > ".join(facts.states) or "no transition"
 
 
 def epoch_is_higher(facts: Facts) -> Verdict:
-    """Each owner change raises the fencing number."""
+    """Check that the failover raised the pool's epoch, the counter used to reject outdated gateway assignments."""
     return facts.epoch_after > facts.epoch_before, f"{facts.epoch_before} -> {facts.epoch_after}"
 
 
 def edge_steers_to_target_only(facts: Facts) -> Verdict:
-    """One route for the pool, to the new owner."""
+    """Check that after the failover the edge routes the pool to the new owner only."""
     return facts.after_cut.routes == (facts.target,), f"route to {', '.join(facts.after_cut.routes) or 'nobody'}"
 
 
 def edge_believes_target_only(facts: Facts) -> Verdict:
-    """The pool's prefix is in the AllowedIPs of the new owner and of nobody else."""
+    """Check that on the edge only the new owner's WireGuard peer has the pool's prefixes in its AllowedIPs."""
     return facts.after_cut.allowed == (facts.target,), f"AllowedIPs of {', '.join(facts.after_cut.allowed) or 'nobody'}"
 
 
 def floor_is_bfd(facts: Facts) -> Verdict:
-    """The edge noticed by BFD and by nothing else: a closed connection takes 3 ms, a hold timer 15 s."""
+    """Check that the time from power cut to route withdrawal matches BFD's detection time.
+
+    This rules out the other causes of a withdrawal: a TCP close takes 3 ms, and the BGP hold timer 15 s.
+    """
     if facts.floor_ms is None:
-        return False, "the unmanaged prefix was not seen to go"
+        return False, "the unmanaged prefix was never withdrawn"
     bfd = Profile.FAST
-    low, high = bfd.notice_ms - bfd.interval_ms, bfd.notice_ms + bfd.interval_ms
-    return low <= facts.floor_ms <= high, f"{facts.floor_ms:.1f} ms, BFD allows {low} to {high}"
+    expected, margin = bfd.notice_ms + facts.network.rtt_ms / 2, bfd.interval_ms + facts.network.jitter_ms / 2
+    low, high = expected - margin, expected + margin
+    return low <= facts.floor_ms <= high, f"{facts.floor_ms:.1f} ms, BFD allows {low:g} to {high:g}"
 
 
 def return_moves_nothing(facts: Facts) -> Verdict:
-    """The old owner comes back as a standby, and nothing moves."""
+    """Check that the pool did not change state when its former owner was powered on again."""
     return facts.return_states == (), f"transitions: {', '.join(facts.return_states) or 'none'}"
 
 
 def return_loses_nothing(facts: Facts) -> Verdict:
-    """No packet is lost when the old owner comes back."""
+    """Check that no probe was lost when the pool's former owner was powered on again."""
     return facts.return_probe.sent > 0 and facts.return_probe.lost == 0, lost_text(facts.return_probe)
 
 
 def return_is_quick(facts: Facts) -> Verdict:
-    """Ready as a standby in time."""
+    """Check that the pool's former owner was a ready standby within RETURN_LIMIT_S of power-on."""
     return facts.return_s <= RETURN_LIMIT_S, f"ready after {facts.return_s:.1f} s, at most {RETURN_LIMIT_S:g}"
 
 
 def drain_moves_in_the_window(facts: Facts) -> Verdict:
-    """The whole move lies between probes that were sent before it and after it."""
+    """Check that the planned pool move started and ended between the probe numbers in DRAIN_WINDOW."""
     low, high = DRAIN_WINDOW
     first, last = facts.moved_first, facts.moved_last
     inside = first is not None and last is not None and low <= first <= last <= high
-    return inside, f"asked for at probe {first}, settled at probe {last}, allowed {low} to {high}"
+    return inside, f"requested at probe {first}, settled at probe {last}, allowed {low} to {high}"
 
 
 def drain_loses_nothing(facts: Facts) -> Verdict:
-    """A planned move costs no packet."""
+    """Check that all probes were sent and answered during the planned pool move."""
     return facts.drain.sent == DRAIN_PROBES and facts.drain.lost == 0, lost_text(facts.drain)
 
 
 def nothing_is_left(facts: Facts) -> Verdict:
-    """After a cut of its links and its return, the old owner has nothing of the pool."""
+    """Check that after a link cut and recovery the former owner keeps no route, rule or AllowedIP of the pool."""
     return not facts.left_over, "; ".join(facts.left_over) or "nothing left"
 
 
 def foreign_is_untouched(facts: Facts) -> Verdict:
-    """Rules, routes, nft tables and BIRD protocols that only look like ours are as they were."""
-    gone = [name for name, text in facts.foreign_before.items() if facts.foreign_after.get(name) != text or not text]
+    """Check that bgplb left third-party rules, routes, nft tables and BIRD protocols resembling its own unchanged."""
+    changed = [name for name, text in facts.foreign_before.items() if facts.foreign_after.get(name) != text or not text]
     planted = bool(facts.foreign_before)
-    return planted and not gone, f"changed: {', '.join(gone)}" if gone else f"{len(facts.foreign_before)} as planted"
+    return (
+        planted and not changed,
+        f"changed: {', '.join(changed)}" if changed else f"{len(facts.foreign_before)} unchanged",
+    )
 
 
 def services_keep_their_addresses(facts: Facts) -> Verdict:
-    """A Service has the address that it had before its gateway died."""
-    told = [f"{name} {facts.given_after.get(name) or 'none'}" for name in facts.given_before]
-    return facts.given_after == facts.given_before, "; ".join(told)
+    """Check that each Kubernetes Service has the same load balancer addresses as before the failover."""
+    details = [f"{name} {facts.given_after.get(name) or 'none'}" for name in facts.given_before]
+    return facts.given_after == facts.given_before, "; ".join(details)
 
 
 def lost_text(counts: Counts) -> str:
-    """A sentence on a run of probes."""
+    """Summarize a probe run in one line."""
     pause = f"sender's longest pause {counts.sched_gap_ms:.1f} ms"
     return f"{counts.sent} sent, {counts.lost} lost, {counts.late} late, {pause}"
 
@@ -164,6 +183,6 @@ CHECKS: tuple[Callable[[Facts], Verdict], ...] = (
 
 
 def checked(facts: Facts) -> tuple[Check, ...]:
-    """Every check, in order; the name is the predicate's with blanks."""
-    asked = [check for check in CHECKS if facts.given_before or check is not services_keep_their_addresses]
-    return tuple(Check(check.__name__.replace("_", " "), *check(facts)) for check in asked)
+    """Run all applicable checks. A check's name is its function's name with spaces."""
+    applicable = [check for check in CHECKS if facts.given_before or check is not services_keep_their_addresses]
+    return tuple(Check(check.__name__.replace("_", " "), *check(facts)) for check in applicable)

@@ -1,4 +1,4 @@
-"""`bgplb lab`: the commands."""
+"""The `bgplb lab` commands, which start, inspect and remove labs, inject faults and run demos."""
 
 import json
 import os
@@ -8,20 +8,33 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from bgplb_lab import bench, control, egress, faults, report, roles, scenario, script, stage, usermode
+from bgplb_lab import control, report, roles, scenario_file, scenario_runner, standard, usermode, verify
+from bgplb_lab import demo as failover_demo
+from bgplb_lab.benchmarks import cli as benchmarks_cli
+from bgplb_lab.conditions import IDEAL, Conditions, Preset
+from bgplb_lab.egress import demo as egress_demo
 from bgplb_lab.errors import NotFound, RefusedByState
+from bgplb_lab.faults import catalog
 from bgplb_lab.lab import Lab, existing_labs, new_lab_id
 from bgplb_lab.options import (
     AuthOption,
     EdgesOption,
     EgressOption,
     FamilyOption,
+    FirewallsOption,
+    JitterOption,
     JsonOption,
     KeepOption,
     KubernetesOption,
+    NetworkOption,
     NewIdOption,
     PictureOption,
+    QueueOption,
+    RateOption,
+    RttOption,
+    SharedNatOption,
     check_writable,
+    conditions_of,
     new_lab,
     out,
     say,
@@ -32,18 +45,20 @@ from bgplb_lab.standard import Family, Options
 from bgplb_lab.topology import Auth
 from rich.table import Table
 
+from orchestrator.cli.verify.datapath import Row
+
 app = typer.Typer(
     name="lab",
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
-    help="""Run the real daemons in a small network of namespaces, and break things. Needs root.
+    help="""Run the real daemons in a small network of namespaces, and inject faults. Needs root.
 
     \b
     See a failover, in about a minute:
       bgplb lab demo --picture failover.svg
     \b
-    Look around and break things yourself:
+    Explore and inject faults yourself:
       bgplb lab up
       bgplb lab exec orch-1 -- bgplb status
       bgplb lab fault power-cut --on gw-a
@@ -51,11 +66,11 @@ app = typer.Typer(
       bgplb lab heal power-cut --on gw-a
       bgplb lab down
     \b
-    Machines: client, transit, edge-1, nat-a, nat-b, gw-a, gw-b, worker-1, etcd-1 to etcd-3, orch-1 to orch-3;
+    Hosts: client, transit, edge-1, nat-a, nat-b, gw-a, gw-b, worker-1, etcd-1 to etcd-3, orch-1 to orch-3;
     with --kubernetes also kube-1, with --egress gw-c, router-1, node-1, node-2 and tenant-1 to tenant-4.
     """,
 )
-app.add_typer(bench.app, name="bench")
+app.add_typer(benchmarks_cli.app, name="bench")
 
 IdOption = Annotated[
     str | None,
@@ -63,25 +78,23 @@ IdOption = Annotated[
         "--id", help="Name of the lab; needed only if there are several.", envvar="BGPLB_LAB", show_default=False
     ),
 ]
-OnOption = Annotated[
-    str, typer.Option("--on", help="The machine, or `all` for faults of the whole lab.", show_default=True)
-]
+OnOption = Annotated[str, typer.Option("--on", help="Target host, or `all` for lab-wide faults.", show_default=True)]
 
 
 def the_lab(lab_id: str | None) -> Lab:
-    """The lab meant: the one named, or the only one there is."""
+    """Return the named lab, or the only existing one if no name is given."""
     labs = existing_labs()
     if lab_id is None:
         if not labs:
-            raise NotFound("no lab is up: `bgplb lab up` makes one")
+            raise NotFound("no lab is up: `bgplb lab up` starts one")
         if len(labs) > 1:
-            raise NotFound(f"several labs are up ({', '.join(labs)}): say which with --id")
+            raise NotFound(f"several labs are up ({', '.join(labs)}): select one with --id")
         lab_id = labs[0]
     return Lab(lab_id, say)
 
 
 class Outside(StrEnum):
-    """What tunnels may travel over."""
+    """IP version of the tunnel underlay."""
 
     IPV4 = "4"
     IPV6 = "6"
@@ -89,32 +102,48 @@ class Outside(StrEnum):
 
 @app.command()
 def up(
-    lab_id: Annotated[str, typer.Option("--id", help="Name of the lab; two labs can stand side by side.")] = "lab",
+    lab_id: Annotated[str, typer.Option("--id", help="Name of the lab; several labs can run at once.")] = "lab",
     daemons: Annotated[bool, typer.Option(help="Start orchestrators, agents and their BIRD too.")] = True,
-    outside: Annotated[Outside, typer.Option("--outside", help="IP version between the tunnels' ends.")] = Outside.IPV4,
+    outside: Annotated[Outside, typer.Option("--outside", help="IP version of the tunnel underlay.")] = Outside.IPV4,
     auth: AuthOption = Auth.NONE,
     edges: EdgesOption = 1,
     kubernetes: KubernetesOption = False,
     tenants: EgressOption = False,
+    network: NetworkOption = Preset.IDEAL,
+    rtt: RttOption = None,
+    jitter: JitterOption = None,
+    rate: RateOption = None,
+    queue: QueueOption = None,
+    shared_nat: SharedNatOption = None,
+    firewalls: FirewallsOption = None,
+    health_check: Annotated[bool, typer.Option("--health-check", help="Give the pool a TCP health check.")] = False,
 ) -> None:
     """Start a lab, and keep it running.
 
     \b
     Examples:
       bgplb lab up
-      bgplb lab up --id second        beside the first
-      bgplb lab up --no-daemons       network, etcd and the operator's BIRD, none of ours
+      bgplb lab up --id second        a second lab
+      bgplb lab up --no-daemons       only the network, etcd and the operator's BIRD
       bgplb lab up --outside 6        tunnels over IPv6
       bgplb lab up --auth password    etcd over TLS, with a user for each daemon
-      bgplb lab up --edges 2          the upper half of the pool comes in by edge-2
+      bgplb lab up --edges 2          the upper half of the pool enters through edge-2
       bgplb lab up --kubernetes       then: bgplb lab exec kube-1 -- kubectl get eip,services -A
       bgplb lab up --egress           then: bgplb lab exec tenant-1 -- ping 198.51.100.10
+      bgplb lab up --network wan      delay, jitter, a rate limit, one shared NAT, host firewalls
+      bgplb lab up --rtt 160 --jitter 10 --firewalls
     """
+    conditions = conditions_of(network, rtt, jitter, rate, queue, shared_nat, firewalls)
+    _check_egress(tenants, conditions)
+    if tenants and health_check:
+        raise typer.BadParameter("--health-check cannot be combined with --egress")
     with telling_errors():
-        options = Options(edges, auth, outside=Family(outside), kubernetes=kubernetes)
+        options = Options(
+            edges, auth, outside=Family(outside), kubernetes=kubernetes, network=conditions, health_check=health_check
+        )
         if tenants and not usermode.has_srv6():
-            raise RefusedByState(f"this machine's kernel has no {usermode.LACKING}: 'make demo-egress' brings its own")
-        lab = Lab(lab_id, say, egress.topology()) if tenants else new_lab(lab_id, options)
+            raise RefusedByState(f"this kernel lacks {usermode.LACKING}: 'make demo-egress' boots a guest kernel")
+        lab = Lab(lab_id, say, egress_demo.topology()) if tenants else new_lab(lab_id, options)
         lab.up(daemons)
         say(f"lab {lab_id} is up; `bgplb lab down --id {lab_id}` removes it")
 
@@ -122,22 +151,22 @@ def up(
 @app.command()
 def down(
     lab_id: IdOption = None,
-    every: Annotated[bool, typer.Option("--all", help="Remove all labs of this machine.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Remove all labs.")] = False,
 ) -> None:
     """Remove a lab, also after a crash."""
     with telling_errors():
         labs = [Lab(name, say) for name in existing_labs()] if every else [the_lab(lab_id)]
         for lab in labs:
             lab.down()
-            say(f"lab {lab.lab_id} is gone")
+            say(f"lab {lab.lab_id} removed")
 
 
 @app.command()
 def status(
     lab_id: IdOption = None,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Show machines, services and active faults."""
+    """Show hosts, services and active faults."""
     with telling_errors():
         lab = the_lab(lab_id)
         found = describe(lab)
@@ -145,32 +174,32 @@ def status(
             out.print_json(json.dumps(found))
             return
         table = Table(title=f"lab {lab.lab_id}", title_justify="left")
-        for column in ("machine", "process", "services"):
+        for column in ("host", "PID", "services"):
             table.add_column(column)
         for name, machine in found["machines"].items():
             table.add_row(name, str(machine["pid"] or "off"), ", ".join(machine["services"]))
         out.print(table)
         for name, node, *value in found["faults"]:
-            out.print(f"in force: {' '.join((name, *value))} on {node}")
+            out.print(f"active fault: {' '.join((name, *value))} on {node}")
 
 
 def describe(lab: Lab) -> dict[str, Any]:
-    """What `status` shows."""
+    """Collect the JSON document of `bgplb lab status`."""
     pids = lab.pids()
     machines: dict[str, object] = {}
     for name in lab.machines:
         services = []
         if name in pids:
             for service in control.command(pids[name], {"cmd": "status"})["services"]:
-                word = "up" if service["pid"] else ("held" if service["held"] else "down")
-                services.append(f"{service['name']} {word}")
+                service_state = "up" if service["pid"] else ("held" if service["held"] else "down")
+                services.append(f"{service['name']} {service_state}")
         machines[name] = {"pid": pids.get(name), "services": services}
     with lab.state() as state:
         return {"schema": 1, "id": lab.lab_id, "machines": machines, "faults": state["faults"]}
 
 
 def become(lab: Lab, node: str, argv: list[str]) -> None:
-    """Replace this process by a program inside a machine, with `bgplb` on its PATH."""
+    """Replace this process with a program on a lab host, with `bgplb` on its PATH."""
     command = control.enter(lab.pid(node), argv, whole=True)
     programs = Path(lab.programs.bgplb).parent
     environment = {**os.environ, **lab.environment}
@@ -180,8 +209,8 @@ def become(lab: Lab, node: str, argv: list[str]) -> None:
 
 
 @app.command()
-def shell(node: Annotated[str, typer.Argument(help="Machine, e.g. gw-a.")], lab_id: IdOption = None) -> None:
-    """Open a shell on a machine of the lab.
+def shell(node: Annotated[str, typer.Argument(help="Host, e.g. gw-a.")], lab_id: IdOption = None) -> None:
+    """Open a shell on a lab host.
 
     \b
     Example:
@@ -195,11 +224,11 @@ def shell(node: Annotated[str, typer.Argument(help="Machine, e.g. gw-a.")], lab_
 
 @app.command("exec", context_settings={"ignore_unknown_options": True})
 def execute(
-    node: Annotated[str, typer.Argument(help="Machine, e.g. orch-1.")],
+    node: Annotated[str, typer.Argument(help="Host, e.g. orch-1.")],
     argv: Annotated[list[str], typer.Argument(help="Program and arguments, after `--`.")],
     lab_id: IdOption = None,
 ) -> None:
-    """Run a program on a machine of the lab.
+    """Run a program on a lab host.
 
     \b
     Examples:
@@ -213,13 +242,13 @@ def execute(
 
 @app.command()
 def logs(
-    node: Annotated[str, typer.Argument(help="Machine.")],
+    node: Annotated[str, typer.Argument(help="Host.")],
     service: Annotated[str | None, typer.Argument(help="Show only this service.")] = None,
     lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="Number of lines.")] = 50,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines.")] = False,
     lab_id: IdOption = None,
 ) -> None:
-    """Show the logs of a machine's services, also from before a power cut.
+    """Show a host's service logs, including those from before a power cut.
 
     \b
     Examples:
@@ -237,19 +266,19 @@ def logs(
 
 
 def fault_list() -> str:
-    """The faults, a line each, for the help."""
-    names = {each.name: f"{each.name} {each.value.name.upper() if each.value else ''}" for each in faults.EVERY_FAULT}
+    """Format the fault catalog for the help text."""
+    names = {each.name: f"{each.name} {each.value.name.upper() if each.value else ''}" for each in catalog.EVERY_FAULT}
     width = max(len(text) for text in names.values())
-    return "\n".join(f"  {names[each.name]:{width}}  {each.teaches}" for each in faults.EVERY_FAULT)
+    return "\n".join(f"  {names[each.name]:{width}}  {each.teaches}" for each in catalog.EVERY_FAULT)
 
 
 def act_on(lab_id: str | None, act: Callable[[Lab], object]) -> None:
-    """Do one thing to a lab, telling errors."""
+    """Run an action on a lab and turn its errors into a message and an exit code."""
     with telling_errors():
         act(the_lab(lab_id))
 
 
-FAULT_HELP = f"""Break something until it is healed.
+FAULT_HELP = f"""Inject a fault. Most faults last until they are healed.
 
 \b
 {fault_list()}
@@ -260,7 +289,7 @@ Examples:
   bgplb lab fault etcd-freeze --on etcd-leader
   bgplb lab fault etcd-stop
 \b
-Machines may be named by what they are just now: {", ".join(roles.ROLES)}.
+--on also accepts a host's current role: {", ".join(roles.ROLES)}.
 """
 
 
@@ -269,24 +298,24 @@ ValueArgument = Annotated[str | None, typer.Argument(help="Value for some faults
 
 @app.command(help=FAULT_HELP)
 def fault(
-    name: Annotated[str, typer.Argument(help="Which fault.")],
+    name: Annotated[str, typer.Argument(help="Fault name.")],
     value: ValueArgument = None,
     on: OnOption = "all",
     lab_id: IdOption = None,
 ) -> None:
     """See FAULT_HELP."""
-    act_on(lab_id, lambda lab: faults.strike(lab, name, roles.resolve(lab, on), value))
+    act_on(lab_id, lambda lab: catalog.strike(lab, name, roles.resolve(lab, on), value))
 
 
 @app.command()
 def heal(
-    name: Annotated[str | None, typer.Argument(help="Which fault.", show_default=False)] = None,
+    name: Annotated[str | None, typer.Argument(help="Fault name.", show_default=False)] = None,
     value: ValueArgument = None,
     on: OnOption = "all",
-    every: Annotated[bool, typer.Option("--all", help="Repair everything.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Heal all active faults.")] = False,
     lab_id: IdOption = None,
 ) -> None:
-    """Repair what `fault` broke.
+    """Undo an injected fault.
 
     \b
     Examples:
@@ -294,8 +323,8 @@ def heal(
       bgplb lab heal --all
     """
     if every == (name is not None):
-        raise typer.BadParameter("name a fault, or say --all")
-    act_on(lab_id, lambda lab: faults.heal_all(lab, say) if name is None else faults.heal(lab, name, on, value))
+        raise typer.BadParameter("give either a fault name or --all")
+    act_on(lab_id, lambda lab: catalog.heal_all(lab, say) if name is None else catalog.heal(lab, name, on, value))
 
 
 @app.command()
@@ -309,23 +338,33 @@ def demo(
     edges: EdgesOption = 1,
     kubernetes: KubernetesOption = False,
     tenants: EgressOption = False,
+    network: NetworkOption = Preset.IDEAL,
+    rtt: RttOption = None,
+    jitter: JitterOption = None,
+    rate: RateOption = None,
+    queue: QueueOption = None,
+    shared_nat: SharedNatOption = None,
+    firewalls: FirewallsOption = None,
 ) -> None:
-    """Show a failover in a new lab, with a power cut, and check everything. Removes the lab afterwards.
+    """Demonstrate and check a failover after a power cut, in a temporary lab.
 
-    Takes about a minute. Exits with 0 only when every check holds. With --kubernetes an EIPPool and a Service are
-    applied first, and the Service must keep its address. With --egress tenants' connections are counted, which have to
-    live through it all and more: a few minutes.
+    Takes about a minute. Exits with 0 only if all checks pass. With --kubernetes, an EIPPool and a Service are
+    applied first, and the Service must keep its address. With --egress, tenant connections must survive the failover
+    and further faults; this takes several minutes.
 
     \b
     Example:
-      bgplb lab demo --json demo.json --picture demo.svg
+      bgplb lab demo --network wan --json demo.json --picture demo.svg
     """
     check_writable(json_file, picture_file)
+    conditions = conditions_of(network, rtt, jitter, rate, queue, shared_nat, firewalls)
+    _check_egress(tenants, conditions)
     if tenants:
         _demo_egress(json_file, picture_file, lab_id)
         return
     with telling_errors():
-        result = scenario.demo(new_lab(lab_id, Options(edges, auth, family, kubernetes=kubernetes)), keep)
+        options = Options(edges, auth, family, kubernetes=kubernetes, network=conditions)
+        result = failover_demo.demo(new_lab(lab_id, options), keep)
         write(json_file, json.dumps(result.document, indent=2) + "\n")
         write(picture_file, result.svg)
         out.print(report.demo_tables(result.document))
@@ -333,18 +372,23 @@ def demo(
             raise typer.Exit(1)
 
 
+def _check_egress(tenants: bool, conditions: Conditions) -> None:
+    if tenants and conditions != IDEAL:
+        raise typer.BadParameter(f"--egress needs the ideal network, not: {conditions}")
+
+
 def _demo_egress(json_file: Path | None, picture_file: Path | None, lab_id: str | None) -> None:
-    """The demonstration with tenants, on a kernel that has SRv6."""
+    """Run the egress demo, under User-Mode Linux if this kernel lacks SRv6."""
     with telling_errors():
         if usermode.has_srv6():
-            lab = Lab(lab_id or new_lab_id(), say, egress.topology())
+            lab = Lab(lab_id or new_lab_id(), say, egress_demo.topology())
             try:
-                document, svg = egress.play(lab, say)
+                document, svg = egress_demo.play(lab, say)
             finally:
                 lab.down()
             write(picture_file, svg)
         else:
-            document = egress.elsewhere(say, "demo", "--egress", picture=picture_file)
+            document = egress_demo.elsewhere(say, "demo", "--egress", picture=picture_file)
         write(json_file, json.dumps(document, indent=2) + "\n")
         out.print(report.check_table(document["checks"]))
         if not all(check["ok"] for check in document["checks"]):
@@ -353,16 +397,16 @@ def _demo_egress(json_file: Path | None, picture_file: Path | None, lab_id: str 
 
 @app.command("scenario")
 def play(
-    file: Annotated[str, typer.Argument(help="A scenario file, or the name of one that comes with the lab.")],
+    file: Annotated[str, typer.Argument(help="A scenario file, or the name of a built-in scenario.")],
     json_file: JsonOption = None,
     lab_id: NewIdOption = None,
     keep: KeepOption = False,
 ) -> None:
-    """Play a scenario in a new lab, and check the results. Removes the lab afterwards.
+    """Run a scenario in a temporary lab and check the results.
 
-    A scenario is a YAML file of steps (faults, cures, pauses, waits, moves) and of expectations (owner, moves, lost
-    packets, outage as a multiple of the floor). Exits with 0 only when every expectation holds, with 3 when the file
-    is not as it should be.
+    A scenario is a YAML file of steps (fault, heal, pause, wait, move) and expectations (owner, moves, lost packets,
+    outage relative to the BFD baseline). Exits with 0 only if all expectations are met, and with 3 if the file is
+    invalid.
 
     \b
     Examples:
@@ -371,9 +415,17 @@ def play(
     """
     check_writable(json_file)
     with telling_errors():
-        lab = new_lab(lab_id)
-        document = stage.play(lab, script.load(script.find(file), lab.topology), keep)
+        found = scenario_file.load(scenario_file.find(file), standard.topology())
+        document = scenario_runner.play(new_lab(lab_id, found.options), found, keep)
         write(json_file, json.dumps(document, indent=2) + "\n")
         out.print(report.scenario_tables(document))
         if not all(check["ok"] for check in document["checks"]):
             raise typer.Exit(1)
+
+
+def verify_datapath(lab_id: str | None, keep: bool) -> list[Row]:
+    """Run the data path tests in a new lab and return their results, for `bgplb verify datapath` with no address."""
+    with telling_errors():
+        lab = new_lab(lab_id)
+        with failover_demo.standing(lab, keep):
+            return verify.in_lab(lab)

@@ -1,7 +1,7 @@
-"""A lab whose gateways and worker are nodes of a Kubernetes cluster, made from one that has none.
+"""Adds a Kubernetes cluster to a topology, with the gateways and the worker as its nodes.
 
-Its control plane is one more machine on the management network. There is no kubelet: `kubectl.py` says what one would
-say of the nodes and of the pod, which answers on the worker as in every lab.
+The control plane is an extra host on the management network. There is no kubelet: `kubectl.py` writes the status of the
+nodes and the pod. As in every lab, the pod is an echo server on the worker.
 """
 
 import json
@@ -29,7 +29,7 @@ PINNED = (
     "metallb-manifest",
     "kubectl",
 )
-"""What `deploy/setup/pinned.py` makes for it."""
+"""The programs that the cluster needs from `deploy/setup/pinned.py`."""
 PODS, SERVICES = "10.244.0.0/16,fd10:244::/48", "10.96.0.0/16,fd96::/112"
 APP = {"app": "public-ingress"}
 NAMESPACE, SERVICE = "ingress-system", "public-ingress"
@@ -46,19 +46,22 @@ USERS: Mapping[Role, Mapping[str, tuple[str, str]]] = {
     Role.GATEWAY: {PROXY: PROXY_USER},
     Role.WORKER: {PROXY: PROXY_USER, "metallb": (ACCOUNT.format("metallb-system", "controller"), "")},
 }
-"""Who logs in at the API server from which machine: file, user, group. By certificate, so that all files can be written
-before there is a server; the rights are those of the ServiceAccounts that the manifests make."""
+"""API server clients per host role: file stem -> (user, group).
+
+They authenticate by certificate, so all files can be written before the server runs. ServiceAccount user names give
+them the permissions that the manifests grant.
+"""
 
 
 def joined(lab: Topology) -> Topology:
-    """The same lab with a cluster, from which its orchestrators take the intent."""
+    """Add a cluster to the topology and make the orchestrators read their manifests from it."""
     machines = {name: _member(machine, lab) for name, machine in lab.machines.items()}
-    # Before those that ask it.
+    # The control plane starts before its clients.
     order = [name for name in machines if machines[name].role in (Role.FABRIC, Role.ETCD)]
     plane = Machine("kube-1", Role.CONTROL_PLANE, (_management(addresses.CONTROL_PLANE),), services=_servers())
     first = {name: machines.pop(name) for name in order} | {plane.name: plane}
-    asked = [pair for pair in (addresses.SERVICES, addresses.SECOND_SERVICES) if {*pair} & {*lab.services.values()}]
-    manifests = {f"{service(n, pair)['metadata']['name']}.yaml": service(n, pair) for n, pair in enumerate(asked)}
+    requested = [pair for pair in (addresses.SERVICES, addresses.SECOND_SERVICES) if {*pair} & {*lab.services.values()}]
+    manifests = {f"{service(n, pair)['metadata']['name']}.yaml": service(n, pair) for n, pair in enumerate(requested)}
     texts = {name: configs.to_yaml(each) for name, each in manifests.items()}
     return replace(lab, machines=first | machines, manifests=lab.manifests | texts, pinned=PINNED)
 
@@ -68,7 +71,7 @@ def _management(address: str) -> Port:
 
 
 def _member(machine: Machine, lab: Topology) -> Machine:
-    """What becomes of a machine of the lab without a cluster."""
+    """Adapt a host to the cluster: orchestrators get a kubeconfig, nodes run kube-proxy."""
     if machine.role is Role.ORCHESTRATOR:
         own = configs.orchestrator(
             machine.name, lab.auth, {"kubernetes": {"kubeconfig": f"{FOLDER}/orchestrator.yaml"}}
@@ -81,12 +84,12 @@ def _member(machine: Machine, lab: Topology) -> Machine:
     if machine.role is Role.WORKER:
         ports, services = (*ports, _management(addresses.WORKER_MANAGEMENT)), (*services, METALLB)
     files = machine.files | {"kubernetes/proxy.yaml": configs.to_yaml(_proxy(machine.name))}
-    # What the lab's own rules stand for otherwise.
+    # kube-proxy replaces the lab's static DNAT rules.
     return replace(machine, ports=ports, nft="", files=files, services=services)
 
 
 def _proxy(node: str) -> dict[str, Any]:
-    """kube-proxy's configuration. It leaves the machine's limits for connections alone."""
+    """Return a node's kube-proxy configuration, which leaves the conntrack limits and timeouts unchanged."""
     limits = dict.fromkeys(("tcpEstablishedTimeout", "tcpCloseWaitTimeout", "udpTimeout", "udpStreamTimeout"), "0s")
     return {
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
@@ -100,7 +103,7 @@ def _proxy(node: str) -> dict[str, Any]:
 
 
 def _servers() -> tuple[Service, ...]:
-    """The control plane, without the controller that ends pods of silent nodes."""
+    """The control plane's services. The node lifecycle controller is off: without kubelets it would evict the pod."""
     etcd = "http://127.0.0.1:2379"
     accounts, manager = f"{FOLDER}/accounts.key", f"{FOLDER}/controller-manager.yaml"
     return (
@@ -129,17 +132,17 @@ METALLB = Service("metallb-controller", (
     "metallb-controller", f"-kubeconfig={FOLDER}/metallb.yaml", "-namespace=metallb-system",
     "-webhook-mode=disabled", "-disable-cert-rotation", "-lb-class=metallb.io/metallb", "-port=7472",
 ))  # fmt: skip
-"""On the worker, as its pod would be."""
+"""The MetalLB controller, run as a plain process on the worker."""
 
 
 class ClusterIssuer:
-    """Makes what everybody logs in to the API server with, and hands each machine its own."""
+    """Issues the cluster's certificates and kubeconfigs."""
 
     def __init__(self) -> None:
         self._authority = Authority("bgplb-lab-cluster-ca", datetime.now(UTC), VALID_DAYS)
 
     def files(self, machine: Machine) -> Iterator[tuple[str, str]]:
-        """Files of one machine below /etc/kubernetes: relative path, text."""
+        """Yield (relative path, content) of a host's files in /etc/kubernetes."""
         for stem, (user, group) in USERS.get(machine.role, {}).items():
             yield f"{stem}.yaml", configs.to_yaml(_kubeconfig(stem))
             yield from self._authority.issue(user, stem, group=group).items()
@@ -152,7 +155,7 @@ class ClusterIssuer:
 
 
 def _kubeconfig(stem: str) -> dict[str, Any]:
-    """A client's file, beside the certificate and key of the same name."""
+    """Return a kubeconfig that uses STEM.pem and STEM.key from its own directory."""
     return {
         "apiVersion": "v1",
         "kind": "Config",
@@ -164,7 +167,7 @@ def _kubeconfig(stem: str) -> dict[str, Any]:
 
 
 def nodes(lab: Topology) -> list[dict[str, Any]]:
-    """The Nodes, with what a kubelet would say of each."""
+    """Return the Node objects, with the status that a kubelet would report."""
     found = []
     for name in lab.having(*NODES):
         lan = next(port for port in lab.machines[name].ports if port.bridge == LAN)
@@ -175,7 +178,7 @@ def nodes(lab: Topology) -> list[dict[str, Any]]:
 
 
 def pod(worker: str) -> dict[str, Any]:
-    """The pod that answers on the worker, with what a kubelet would say of it."""
+    """Return the Pod object of the worker's echo server, with the status that a kubelet would report."""
     ips = [{"ip": address} for address in (addresses.POD, addresses.POD_IPV6)]
     return {
         "apiVersion": "v1",
@@ -196,7 +199,7 @@ def _true(condition: str) -> dict[str, str]:
 
 
 def service(number: int, wanted: tuple[str, ...]) -> dict[str, Any]:
-    """A Service that asks for these addresses of the pool; the first is the one of the specification's example."""
+    """Return a LoadBalancer Service that requests the pool addresses `wanted`; `number` makes its name unique."""
     name = SERVICE if number == 0 else f"{SERVICE}-{number + 1}"
     annotations = {
         "networking.example.net/eip-pool": addresses.POOL,
@@ -219,5 +222,5 @@ def service(number: int, wanted: tuple[str, ...]) -> dict[str, Any]:
 
 
 def stated(objects: list[dict[str, Any]]) -> str:
-    """Objects as kubectl reads them from its standard input."""
+    """Serialize objects for `kubectl apply -f -`."""
     return "\n---\n".join(json.dumps(each) for each in objects)

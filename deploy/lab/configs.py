@@ -1,4 +1,4 @@
-"""The files that an operator would have written on each machine: BIRD's, ours, and the manifests."""
+"""Generates each host's BIRD configuration, bgplb configuration and manifests."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
@@ -23,13 +23,13 @@ OPERATOR_KERNEL = """\
 protocol kernel {{ ipv4 {{ import none; export {0}; }}; }}
 protocol kernel {{ ipv6 {{ import none; export {0}; }}; }}
 """
-# One second each: BFD says when a neighbour is dead, and a session is soon tried again. A greater second `error wait`
-# would be what a neighbour waits that boots twice within 300 s (`error forget time`): BIRD doubles the wait up to it.
+# BFD detects dead neighbours, so sessions can retry every second. The maximum `error wait` is 1 s too: otherwise BIRD
+# doubles the wait for a neighbour that boots twice within 300 s (`error forget time`).
 NEIGHBOR_TIMERS = "connect delay time 1; connect retry time 1; error wait time 1, 1;"
 
 
 def transit_bird(sites: Sequence[Site]) -> str:
-    """The transit provider's BIRD: a session with each edge and family, a default route for it."""
+    """The transit router's bird.conf: one session per edge and address family, each exporting a default route."""
     text = BIRD_COMMON.format(router_id=sites[0].transit) + OPERATOR_KERNEL.format("all")
     text += "protocol static announced { ipv4; route 0.0.0.0/0 unreachable; }\n"
     text += "protocol static announced6 { ipv6; route ::/0 unreachable; }\n"
@@ -52,21 +52,22 @@ protocol bgp customer{number}{tail} {{
 
 
 def edge_bird(site: Site) -> str:
-    """An edge's BIRD of the operator's: it announces the aggregates, and what this edge shall attract besides.
+    """Return the bird.conf of an edge's transit-facing BIRD, which bgplb does not manage.
 
-    The latter not to the kernel: such a blackhole would be more specific than the pool's own route.
+    It announces the aggregates and the more specific prefixes in `site.attracts`. The latter are not exported to the
+    kernel, where their blackhole routes would be more specific than the pool's route.
     """
     text = BIRD_COMMON.format(router_id=site.address) + OPERATOR_KERNEL.format(
         'where proto != "part" && proto != "part6"'
     )
-    text += f"protocol static aggregate {{ ipv4; route {addresses.AGGREGATE} blackhole; }}\n"
+    text += f"protocol static aggregate4 {{ ipv4; route {addresses.AGGREGATE} blackhole; }}\n"
     text += f"protocol static aggregate6 {{ ipv6; route {addresses.AGGREGATE_IPV6} blackhole; }}\n"
     for prefix in site.attracts:
         name, channel = ("part6", "ipv6") if ":" in prefix else ("part", "ipv4")
         text += f"protocol static {name} {{ {channel}; route {prefix} blackhole; }}\n"
     text += "protocol static foreign_static { ipv4; route 198.18.7.0/24 blackhole; }\n"
     sessions = (
-        ("transit", site.address, site.transit, "ipv4", 'proto = "aggregate" || proto = "part"'),
+        ("transit4", site.address, site.transit, "ipv4", 'proto = "aggregate4" || proto = "part"'),
         ("transit6", site.address_ipv6, site.transit_ipv6, "ipv6", 'proto = "aggregate6" || proto = "part6"'),
     )
     for name, own, neighbor, channel, given in sessions:
@@ -117,17 +118,17 @@ POOL: dict[str, Any] = {
 
 
 def to_yaml(document: Mapping[str, object]) -> str:
-    """One YAML document with its keys in the order written."""
+    """Serialize a mapping as one YAML document, preserving its key order."""
     return yaml.safe_dump(dict(document), sort_keys=False)
 
 
 def etcd(auth: Auth, user: str | None, stem: str = "etcd") -> dict[str, object]:
-    """The section `etcd` of a configuration file."""
+    """Return the `etcd` section of a bgplb configuration file, with the lab's endpoints and the user's credentials."""
     return credentials.section(auth, addresses.ETCD.values(), user or "", stem)
 
 
 def edge(site: Site, auth: Auth) -> dict[str, str]:
-    """An edge's files below /etc: relative path -> text, as in all that follow."""
+    """Return an edge's files in /etc: relative path -> content."""
     section = etcd(auth, credentials.daemon_user(site.name, Role.EDGE))
     agent = {"name": site.name, "etcd": section, "bird": {"import_extra": "/etc/bgplb/bird-import-extra.conf"}}
     return {
@@ -138,7 +139,11 @@ def edge(site: Site, auth: Auth) -> dict[str, str]:
 
 
 def gateway(name: str, auth: Auth) -> dict[str, str]:
-    """A gateway's files; its target on the LAN is the machine behind the gateways. The first has an include of BIRD."""
+    """Return a gateway's files in /etc: relative path -> content.
+
+    The agent checks its LAN by probing the worker host. gw-a also announces a prefix that bgplb does not manage, whose
+    withdrawal shows BFD's detection time.
+    """
     agent: dict[str, object] = {
         "name": name,
         "etcd": etcd(auth, credentials.daemon_user(name, Role.GATEWAY)),
@@ -151,7 +156,7 @@ def gateway(name: str, auth: Auth) -> dict[str, str]:
 
 
 def orchestrator(name: str, auth: Auth, source: Mapping[str, object] = FROM_FOLDER) -> dict[str, str]:
-    """The files of an orchestrator, and of the commands that an operator types there. `source`: of the intent."""
+    """An orchestrator's daemon and CLI configuration files. `source`: the settings for its manifest source."""
     section = etcd(auth, credentials.daemon_user(name, Role.ORCHESTRATOR))
     return {
         "bgplb/orchestrator.yaml": to_yaml({"name": name, "etcd": section, **source}),
@@ -160,10 +165,12 @@ def orchestrator(name: str, auth: Auth, source: Mapping[str, object] = FROM_FOLD
     }
 
 
-def manifests(sites: Sequence[Site], gateways: Iterable[str], outside_ipv6: bool, profile: str) -> dict[str, str]:
-    """The intent: file name -> text. The orchestrators share one folder, as from one configuration repository.
+def manifests(
+    sites: Sequence[Site], gateways: Iterable[str], outside_ipv6: bool, profile: str, health_check: bool = False
+) -> dict[str, str]:
+    """Return the manifests in the directory that all orchestrators share: file name -> content.
 
-    `outside_ipv6`: whether the tunnels' own packets travel over IPv6.
+    `outside_ipv6`: whether the tunnels' own packets travel over IPv6. `health_check`: the pool checks the TCP service.
     """
     group = deepcopy(EDGE_GATEWAY)
     group["spec"]["failover"] = {"profile": profile}
@@ -176,4 +183,7 @@ def manifests(sites: Sequence[Site], gateways: Iterable[str], outside_ipv6: bool
         }
         for site in sites
     ]
-    return {"edge-gateway.yaml": to_yaml(group), f"{addresses.POOL}.yaml": to_yaml(POOL)}
+    pool = deepcopy(POOL)
+    if health_check:
+        pool["spec"]["healthCheck"] = {"address": addresses.SERVICE, "port": addresses.TCP_PORT}
+    return {"edge-gateway.yaml": to_yaml(group), f"{addresses.POOL}.yaml": to_yaml(pool)}

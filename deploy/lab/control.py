@@ -1,4 +1,4 @@
-"""Finding the lab's machines and speaking to them: by the kernel's own record, never by a file of process ids."""
+"""Finds and controls lab hosts. They are discovered in /proc, so there are no PID files to go stale."""
 
 import json
 import os
@@ -15,16 +15,16 @@ from bgplb_lab.errors import LabError, TimedOut, Unreachable
 ANSWER_TIMEOUT_S = 5.0
 COMMAND_TIMEOUT_S = 20.0
 ASKED_LESS = 3
-"""Pause after a question of a wait, in times of what the question took."""
+"""`wait_for` sleeps at least this multiple of the time that the last poll took."""
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 T = TypeVar("T")
 
 
 def wait_for(what: str, probe: Callable[[], T | None], timeout_s: float, every_s: float = 0.05) -> T:
-    """Ask `probe` until it answers something other than None; raises TimedOut naming `what` after `timeout_s`.
+    """Poll `probe` and return its first result that is not None; raises TimedOut naming `what` after `timeout_s`.
 
-    A probe that costs more is asked less often: it would take the processors from what is waited for.
+    A slow probe is polled less often, so that it does not starve the process being waited for.
     """
     end = time.monotonic() + timeout_s
     while True:
@@ -33,12 +33,12 @@ def wait_for(what: str, probe: Callable[[], T | None], timeout_s: float, every_s
         if answer is not None:
             return answer
         if time.monotonic() >= end:
-            raise TimedOut(f"waited {timeout_s:g} s in vain: {what}")
+            raise TimedOut(f"timed out after {timeout_s:g} s waiting for {what}")
         time.sleep(max(every_s, ASKED_LESS * (time.monotonic() - began)))
 
 
 def is_first_process(pid: int) -> bool:
-    """Whether the process is number 1 of a process namespace of its own."""
+    """Whether the process is PID 1 of a child PID namespace."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
     except (FileNotFoundError, ProcessLookupError):
@@ -48,10 +48,9 @@ def is_first_process(pid: int) -> bool:
 
 
 def processes_of(specs_folder: Path) -> dict[int, str]:
-    """First processes of a lab's machines and those that are just starting one: process id -> machine.
+    """Find the init processes of a lab's hosts and their launchers: PID -> host name.
 
-    The kernel's table is the one record that a crash can't leave stale: a process counts when its last arguments are
-    `machine.py` and a spec file in `specs_folder`.
+    A process matches if its last arguments are `machine.py` and a spec file in `specs_folder`.
     """
     found: dict[int, str] = {}
     prefix = f"{specs_folder}/".encode()
@@ -68,12 +67,12 @@ def processes_of(specs_folder: Path) -> dict[int, str]:
 
 
 def machine_pids(specs_folder: Path) -> dict[str, int]:
-    """The running machines of a lab: name -> process id of the one that is number 1 inside."""
+    """Find a lab's running hosts: name -> PID of the host's init, as seen from outside."""
     return {name: pid for pid, name in processes_of(specs_folder).items() if is_first_process(pid)}
 
 
 def kill_machine(name: str, pid: int) -> None:
-    """SIGKILL the first process, and with it all others of the machine; returns when it is gone."""
+    """SIGKILL a host's init, which kills all its processes, and wait for it to exit."""
     try:
         os.kill(pid, signal.SIGKILL)
     except ProcessLookupError:
@@ -86,11 +85,11 @@ def kill_machine(name: str, pid: int) -> None:
             return True
         return True if state in ("Z", "X") else None
 
-    wait_for(f"machine {name} (process {pid}) to die after SIGKILL", gone, 10.0, 0.005)
+    wait_for(f"host {name} (PID {pid}) to exit after SIGKILL", gone, 10.0, 0.005)
 
 
 def ask_socket(path: str, request: dict[str, Any], timeout_s: float = ANSWER_TIMEOUT_S) -> dict[str, Any]:
-    """One line of JSON to a unix socket, one line back; raises Unreachable naming the path."""
+    """Send one JSON line to a Unix socket and return the reply; raises Unreachable naming the path."""
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
             connection.settimeout(timeout_s)
@@ -102,20 +101,20 @@ def ask_socket(path: str, request: dict[str, Any], timeout_s: float = ANSWER_TIM
     except (OSError, ValueError) as failed:
         raise Unreachable(f"no answer on {path} to {request.get('cmd')}: {failed}") from failed
     if not isinstance(answer, dict):
-        raise Unreachable(f"{path} answered something that is not an object: {line[:80]!r}")
+        raise Unreachable(f"the reply from {path} is not a JSON object: {line[:80]!r}")
     return answer
 
 
 def command(pid: int, request: dict[str, Any]) -> dict[str, Any]:
-    """One command to a machine's first process; raises Unreachable, or LabError when it refuses."""
+    """Send a command to a host's init; raises Unreachable, or LabError if it is rejected."""
     answer = ask_socket(f"/proc/{pid}/root/run/lab.sock", request)
     if not answer.get("ok"):
-        raise LabError(f"the machine with process {pid} refused {request}: {answer.get('error')}")
+        raise LabError(f"the host with PID {pid} rejected {request}: {answer.get('error')}")
     return answer
 
 
 def enter(pid: int, argv: Sequence[str], whole: bool) -> list[str]:
-    """The argument list that runs `argv` in a machine: in its network only, or in all of its namespaces."""
+    """Wrap `argv` in nsenter: for all of a host's namespaces if `whole`, otherwise for its network namespace."""
     kinds = ["--net", "--pid", "--mount", "--uts", "--ipc"] if whole else ["--net"]
     return ["nsenter", f"--target={pid}", *kinds, "--", *argv]
 
@@ -126,15 +125,15 @@ def run(
     timeout_s: float = COMMAND_TIMEOUT_S,
     more_environment: Mapping[str, str] | None = None,
 ) -> str:
-    """Run a program and answer its standard output; raises LabError with its complaint, TimedOut when it hangs."""
+    """Run a program and return its stdout; raises LabError with its error output, or TimedOut."""
     environment = {"PATH": SERVICE_PATH, "LC_ALL": "C.UTF-8", "HOME": "/root", **(more_environment or {})}
     try:
         done = subprocess.run(
             list(argv), input=stdin, capture_output=True, text=True, timeout=timeout_s, env=environment, check=False
         )
     except subprocess.TimeoutExpired as late:
-        raise TimedOut(f"{' '.join(argv)} did not end within {timeout_s:g} s") from late
+        raise TimedOut(f"{' '.join(argv)} did not finish within {timeout_s:g} s") from late
     if done.returncode != 0:
-        complaint = (done.stderr or done.stdout).strip()
-        raise LabError(f"{' '.join(argv)} ended with {done.returncode}: {complaint}")
+        error_output = (done.stderr or done.stdout).strip()
+        raise LabError(f"{' '.join(argv)} exited with {done.returncode}: {error_output}")
     return done.stdout

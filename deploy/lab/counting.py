@@ -1,4 +1,4 @@
-"""Counting probes: pure functions from stamps to figures."""
+"""Computes loss and outage statistics from probe timestamps, without I/O."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,7 +9,7 @@ LATE_AFTER_MS = 20.0
 
 @dataclass(frozen=True)
 class SchedulingGap:
-    """A pause of the sender: at which ms after its start, and how many ms between two sends."""
+    """A stall of the probe sender: its offset from the start of the run, and the time between the two sends."""
 
     at_ms: float
     gap_ms: float
@@ -17,12 +17,11 @@ class SchedulingGap:
 
 @dataclass(frozen=True)
 class Counts:
-    """What became of a run of numbered probes.
+    """Loss statistics of a probe run.
 
-    `lost` were never answered, `late` were answered after `late_after_ms`; both count as lost for the outage, which is
-    the longest run of such numbers x interval. `outage_first` is the number with which that run begins (None when there
-    is no such run). `families`: the same by IP version, where several were asked; a number is then answered when it
-    was answered over each of them.
+    `lost` probes got no reply; `late` ones got it after `late_after_ms`. The outage is the longest sequence of lost or
+    late probes times the interval, and `outage_first` is its first sequence number, if any. A dual-stack probe needs a
+    reply over each IP version; `families` then has the statistics per version.
     """
 
     interval_ms: float
@@ -36,12 +35,12 @@ class Counts:
 
     @property
     def sched_gap_ms(self) -> float:
-        """The longest pause of the sender above twice the interval, 0 when there was none."""
+        """The longest gap between two probe sends, or 0 if none exceeded twice the probe interval."""
         return max((gap.gap_ms for gap in self.sched_gaps), default=0.0)
 
     @property
     def gap_in_outage_ms(self) -> float:
-        """The longest of those pauses that touch the outage: by so much it may seem longer than it was."""
+        """The longest sender stall that overlaps the outage, and so may have inflated it."""
         if self.outage_first is None:
             return 0.0
         begin_ms = self.outage_first * self.interval_ms
@@ -51,7 +50,7 @@ class Counts:
 
 
 def arrivals(sent: int, answers: Iterable[tuple[int, int]]) -> list[int | None]:
-    """First arrival in ns per number, None for those never answered; numbers that were not sent are ignored."""
+    """Return each probe's first reply time in ns, or None. Replies to sequence numbers never sent are ignored."""
     first: list[int | None] = [None] * sent
     for number, stamp_ns in answers:
         if 0 <= number < sent and first[number] is None:
@@ -60,7 +59,10 @@ def arrivals(sent: int, answers: Iterable[tuple[int, int]]) -> list[int | None]:
 
 
 def answered_by_all(arrivals_by_family: Iterable[Sequence[int | None]]) -> list[int | None]:
-    """Per number the last of the arrivals, None where one is missing. Raises ValueError when the lengths differ."""
+    """Return each probe's latest reply time across IP versions, None if one is missing.
+
+    Raises ValueError if the sequences differ in length.
+    """
     return [
         None if any(stamp is None for stamp in stamps) else max(stamp for stamp in stamps if stamp is not None)
         for stamps in zip(*arrivals_by_family, strict=True)
@@ -70,7 +72,7 @@ def answered_by_all(arrivals_by_family: Iterable[Sequence[int | None]]) -> list[
 def answered_in_time(
     sent_ns: Sequence[int], arrived_ns: Sequence[int | None], late_after_ms: float = LATE_AFTER_MS
 ) -> list[bool]:
-    """Per sequence number: answered, and not late."""
+    """Return, for each probe, whether its reply arrived within `late_after_ms`."""
     limit_ns = int(late_after_ms * 1e6)
     return [
         arrived is not None and arrived - sent <= limit_ns for sent, arrived in zip(sent_ns, arrived_ns, strict=True)
@@ -78,7 +80,7 @@ def answered_in_time(
 
 
 def longest_run(good: Sequence[bool]) -> tuple[int | None, int]:
-    """First number and length of the longest run of False; the earliest of equals; (None, 0) when there is none."""
+    """Start index and length of the longest run of False, the earliest on a tie; (None, 0) if there is none."""
     best_first: int | None = None
     best_length = length = 0
     for number, ok in enumerate(good):
@@ -89,7 +91,7 @@ def longest_run(good: Sequence[bool]) -> tuple[int | None, int]:
 
 
 def scheduling_gaps(sent_ns: Sequence[int], interval_ms: float) -> tuple[SchedulingGap, ...]:
-    """Pauses between two sends longer than twice the interval."""
+    """Return the gaps between consecutive probe sends that exceed twice the probe interval."""
     found = []
     for earlier, later in pairwise(sent_ns):
         gap_ms = (later - earlier) / 1e6
@@ -104,7 +106,7 @@ def count(
     interval_ms: float,
     late_after_ms: float = LATE_AFTER_MS,
 ) -> Counts:
-    """Count one run; `arrived_ns` has a place per number sent. Raises ValueError when the lengths differ."""
+    """Compute a run's statistics from per-probe send and reply times. Raises ValueError if the lengths differ."""
     good = answered_in_time(sent_ns, arrived_ns, late_after_ms)
     lost = sum(1 for arrived in arrived_ns if arrived is None)
     first, length = longest_run(good)
@@ -124,7 +126,7 @@ def nearest_rank(values: Sequence[float], percent: float) -> float:
 
 
 def median(values: Sequence[float]) -> float:
-    """The middle value, or the mean of the two in the middle; raises ValueError for none."""
+    """Return the median of `values`; raises ValueError if there are none."""
     if not values:
         raise ValueError("no values to rank")
     ordered = sorted(values)

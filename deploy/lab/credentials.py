@@ -1,6 +1,6 @@
-"""How a lab's daemons log in to etcd: an authority of the lab's own, its certificates, its passwords.
+"""etcd credentials for a lab: a CA, certificates and passwords.
 
-Everything is made anew for each lab, lies below its disk folder and goes with it.
+They are generated for each lab, stored in its disk directory and removed with it.
 """
 
 import secrets
@@ -15,32 +15,32 @@ from cryptography import x509
 from orchestrator.store.certificates import Authority
 
 ROOT = "root"
-"""etcd's own user who may do everything; its name is fixed."""
+"""etcd's superuser; the name is fixed."""
 OPERATOR = "bgplb-operator-lab"
-"""Who uses `bgplb` on the orchestrators' machines."""
+"""The etcd user of the CLI on the orchestrator hosts."""
 VALID_DAYS = 2
 PASSWORDS = "passwords"
-"""Folder of the file for each user, as `bgplb etcd bootstrap-auth --passwords` wants it."""
+"""Directory with one password file per user, for `bgplb etcd bootstrap-auth --passwords`."""
 _FOLDER = "/etc/bgplb"
 
 
 DAEMONS = {Role.ORCHESTRATOR: "orchestrator", Role.EDGE: "edge", Role.GATEWAY: "node"}
-"""Who has a daemon that logs in, and the word for it in names of users and in options of `bgplb`."""
+"""Roles whose daemon logs in to etcd, and their label in user names and `bootstrap-auth` options."""
 
 
 def daemon_user(machine: str, role: Role) -> str | None:
-    """The user in etcd of the daemon on a machine, None where there is none."""
+    """Return the etcd user of a host's daemon, or None if it has no daemon."""
     return f"bgplb-{DAEMONS[role]}-{machine}" if role in DAEMONS else None
 
 
 def users(topology: Topology) -> list[str]:
-    """Everybody who logs in."""
+    """Return all etcd users of the lab."""
     daemons = (f"bgplb-{word}-{name}" for role, word in DAEMONS.items() for name in topology.having(role))
     return [ROOT, OPERATOR, *daemons]
 
 
 def bootstrap_words(topology: Topology) -> list[str]:
-    """Arguments of `bgplb` that make all users and roles; for a machine that has root's files."""
+    """The `bgplb` arguments that create all etcd users and roles. The host must have root's credentials."""
     words = ["etcd", "bootstrap-auth", "--operator", OPERATOR.removeprefix("bgplb-operator-"), "--enable"]
     for role, kind in DAEMONS.items():
         words += [word for name in topology.having(role) for word in (f"--{kind}", name)]
@@ -50,7 +50,7 @@ def bootstrap_words(topology: Topology) -> list[str]:
 
 
 def section(auth: Auth, members: Iterable[str], user: str, stem: str = "etcd") -> dict[str, object]:
-    """The section `etcd` of a configuration file; `stem` names the user's files on the machine."""
+    """Return the `etcd` section of a configuration file; `stem` is the base name of the user's credential files."""
     found: dict[str, object] = {"endpoints": [auth.url(address, 2379) for address in members]}
     if auth is Auth.NONE:
         return found
@@ -61,7 +61,7 @@ def section(auth: Auth, members: Iterable[str], user: str, stem: str = "etcd") -
 
 
 class Issuer:
-    """Makes what the lab's daemons log in to etcd with, and hands each machine its own."""
+    """Issues the etcd credentials of each host."""
 
     def __init__(self, topology: Topology) -> None:
         self.auth = topology.auth
@@ -69,13 +69,13 @@ class Issuer:
         self._passwords = {user: secrets.token_hex(16) for user in users(topology)}
 
     def _login(self, user: str, stem: str) -> dict[str, str]:
-        """What a user logs in with: file name -> text."""
+        """Return a user's credential files: name -> content."""
         if self.auth is Auth.CERTIFICATE:
             return self._authority.issue(user, stem)
         return {f"{stem}.password": self._passwords[user] + "\n"}
 
     def files(self, machine: Machine) -> Iterator[tuple[str, str]]:
-        """Files of one machine below /etc/bgplb that hold what it logs in with: relative path, text."""
+        """Yield (relative path, content) of a host's credential files in /etc/bgplb."""
         if self.auth is Auth.NONE:
             return
         user = daemon_user(machine.name, machine.role)
@@ -94,7 +94,7 @@ class Issuer:
 
 
 def write(folder: Path, relative: str, text: str) -> None:
-    """Write one of `Issuer.files` below a machine's /etc/bgplb, readable by its owner alone."""
+    """Write a credential file with mode 0600."""
     path = folder / relative
     path.parent.mkdir(mode=0o700, exist_ok=True)
     path.touch(mode=0o600)

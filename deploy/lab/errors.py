@@ -1,4 +1,4 @@
-"""What can go wrong in the lab, with the exit code each error stands for (the command line's own table)."""
+"""The lab's errors. Exit codes match those of the main CLI."""
 
 
 class LabError(Exception):
@@ -8,42 +8,42 @@ class LabError(Exception):
 
 
 class Usage(LabError):
-    """A command was given something that it does not take."""
+    """Invalid command-line arguments."""
 
     exit_code = 2
 
 
 class BadInput(LabError):
-    """A scenario file is not as it should be: the text names file, field, value and what is allowed."""
+    """Invalid scenario file. The message names file, field, value and what is allowed."""
 
     exit_code = 3
 
 
 class MissingPrerequisite(LabError):
-    """Not root, a program is absent, or the kernel lacks a feature."""
+    """The lab cannot run because root privileges, a required program or a kernel feature is missing."""
 
     exit_code = 8
 
 
 class NotFound(LabError):
-    """No such lab, machine, service or fault."""
+    """No such lab, host, service or fault."""
 
     exit_code = 4
 
 
 class Unreachable(LabError):
-    """A machine's first process or a daemon does not answer."""
+    """A host's init or a daemon does not respond."""
 
     exit_code = 5
 
 
 class RefusedByState(LabError):
-    """The lab is not in a state in which this can be done."""
+    """The operation is not possible in the lab's current state."""
 
     exit_code = 6
 
 
 class TimedOut(LabError):
-    """Something did not happen in its time; the text says what was seen last."""
+    """A wait or a command timed out."""
 
     exit_code = 7

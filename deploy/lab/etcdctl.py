@@ -1,4 +1,4 @@
-"""etcd's own command in a lab, logged in as root: for looking at the store past our daemons."""
+"""Runs etcdctl as root in a lab, to inspect etcd independently of bgplb."""
 
 from collections.abc import Sequence
 
@@ -7,9 +7,9 @@ from bgplb_lab.topology import Auth
 
 
 def etcdctl(lab: Lab, *argv: str, members: Sequence[str] = ()) -> str:
-    """What `etcdctl` prints, run inside the management network; raises LabError with its complaint.
+    """Run `etcdctl` on the management network and return its output; raises LabError if it fails.
 
-    `members`: those that it may ask; all, if none is named.
+    `members`: the endpoints to use, by default all.
     """
     machine = root_machine(lab)
     command, environment = etcdctl_command(lab, *argv, members=members)
@@ -17,13 +17,13 @@ def etcdctl(lab: Lab, *argv: str, members: Sequence[str] = ()) -> str:
 
 
 def root_machine(lab: Lab) -> str:
-    """A machine that runs and has root's files."""
+    """Pick a running host that has the credentials of etcd's root user."""
     names = lab.topology.orchestrators
     return next((name for name in names if name in lab.pids()), names[0])
 
 
 def etcdctl_command(lab: Lab, *argv: str, members: Sequence[str] = ()) -> tuple[list[str], dict[str, str]]:
-    """The argument list and the environment of an `etcdctl` that `root_machine` runs."""
+    """Return the command line and environment that run `etcdctl` as etcd's root user on an orchestrator host."""
     auth, store = lab.topology.auth, lab.topology.store
     command = ["etcdctl", f"--endpoints={','.join(store[name] for name in members or store)}"]
     environment = {"ETCDCTL_API": "3"}

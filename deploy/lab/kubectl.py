@@ -1,4 +1,4 @@
-"""What people do in the lab's cluster by kubectl: install, state what they want, look. And what a kubelet would say."""
+"""Sets up and queries the lab's Kubernetes cluster with kubectl, and writes status in place of a kubelet."""
 
 import json
 import re
@@ -17,35 +17,35 @@ if TYPE_CHECKING:
 
 PLANE = "kube-1"
 START_TIMEOUT_S = 120.0
-"""Five seconds on an idle machine; more than a minute on one that does much else."""
+"""The API server starts in 5 s on an idle machine, but can take over a minute under load."""
 TIMEOUT_S = 60.0
 MANIFESTS = "/etc/bgplb/manifests"
 OURS = DEPLOY / "kubernetes" / "base"
 PODS = ("DaemonSet", "Deployment", "PodDisruptionBudget", "StatefulSet")
-"""The kinds that are left out: no kubelet starts a pod here. The controllers run without one."""
+"""Workload kinds, skipped because there is no kubelet. The controllers run as plain processes."""
 OF_METALLB = (
     *("Namespace", "CustomResourceDefinition", "ServiceAccount"),
     *("Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"),
 )
-"""The kinds of its manifest that are taken: its speakers and webhook do not run."""
+"""The kinds applied from MetalLB's manifest. Its speakers and webhook do not run."""
 
 
 def kubectl(lab: "Lab", *words: str, given: str = "") -> str:
-    """What kubectl prints as administrator; `given` is what it reads with `-f -`. Raises LabError when it fails."""
+    """Run kubectl as administrator with `given` on stdin and return its output. Raises LabError if it fails."""
     program = str(lab.programs_folder / "kubectl")
     return lab.inside(PLANE, program, *words, stdin=given, timeout_s=TIMEOUT_S, environment=lab.environment)
 
 
 def apply(lab: "Lab", text: str, *words: str) -> None:
-    """Server-side apply of YAML or JSON."""
+    """Apply YAML or JSON manifests with `kubectl apply --server-side`; `words` are extra kubectl arguments."""
     kubectl(lab, "apply", "--server-side", "--filename=-", *words, given=text)
 
 
 def install(lab: "Lab") -> None:
-    """Wait for the API server, and make known to it what an operator would, and the nodes and the pod."""
+    """Wait for the API server, install MetalLB's and bgplb's CRDs and RBAC, and create the Nodes and the Pod."""
     began = time.monotonic()
     control.wait_for("the API server to be ready", lambda: is_ready(lab), START_TIMEOUT_S, 0.2)
-    lab.say(f"the API server answers after {time.monotonic() - began:.1f} s; installing MetalLB and our kinds")
+    lab.say(f"API server ready after {time.monotonic() - began:.1f} s; installing MetalLB and bgplb's CRDs")
     found = [each for each in objects(lab.programs_folder / "metallb-manifest") if kind_of(each) in OF_METALLB]
     for name in ("namespace.yaml", "objects.yaml"):
         found += [each for each in objects(OURS / name) if kind_of(each) not in PODS]
@@ -60,7 +60,7 @@ def install(lab: "Lab") -> None:
 
 
 def is_ready(lab: "Lab") -> bool | None:
-    """True once the API server says so."""
+    """True if the API server's /readyz succeeds, otherwise None (for `wait_for`)."""
     try:
         return kubectl(lab, "get", "--raw=/readyz") == "ok" or None
     except LabError:
@@ -68,18 +68,18 @@ def is_ready(lab: "Lab") -> bool | None:
 
 
 def objects(path: Path) -> list[str]:
-    """The objects of a YAML file, each as it stands there."""
+    """Split a YAML file into unparsed documents."""
     return re.split(r"^---$", path.read_text(encoding="utf-8"), flags=re.MULTILINE)
 
 
 def kind_of(text: str) -> str:
-    """The kind of one object in YAML."""
+    """Return the `kind` of a Kubernetes object given as YAML text, or an empty string if it has none."""
     found = re.search(r"^kind: (\w+)$", text, re.MULTILINE)
     return found[1] if found else ""
 
 
 def serve(lab: "Lab") -> None:
-    """Apply a pool and a Service, as people do, and wait until the client is answered."""
+    """Apply the pool and Service manifests, and wait until the lab's client host can reach every Service address."""
     lab.say("waiting for both gateways to be ready")
     apply(lab, lab.topology.manifests["edge-gateway.yaml"])
     kubectl(lab, "wait", "--for=condition=Degraded=false", "--timeout=60s", "edgegateways", "--all")
@@ -89,30 +89,30 @@ def serve(lab: "Lab") -> None:
     kubectl(lab, "wait", given, "--timeout=60s", f"--namespace={cluster.NAMESPACE}", "services", "--all")
     address_s = time.monotonic() - began
     answer_s = reached_ns(lab, *lab.topology.services.values()) / 1e9 - began
-    told = ", ".join(lab.topology.services.values())
-    lab.say(f"an address {address_s:.2f} s after kubectl apply; {told} answer after {answer_s:.2f} s")
+    targets = ", ".join(lab.topology.services.values())
+    lab.say(f"address assigned {address_s:.2f} s after kubectl apply; {targets} reachable after {answer_s:.2f} s")
 
 
 def reached_ns(lab: "Lab", *addresses: str) -> int:
-    """When each of these addresses has answered the client: CLOCK_MONOTONIC."""
-    script = lab.programs.script("reach", str(UDP_PORT), str(TIMEOUT_S), *addresses)
+    """Probe `addresses` from the client host until each has replied, and return that time (CLOCK_MONOTONIC, ns)."""
+    script = lab.programs.script("wait_reachable", str(UDP_PORT), str(TIMEOUT_S), *addresses)
     return int(lab.inside("client", *script, timeout_s=TIMEOUT_S + control.COMMAND_TIMEOUT_S))
 
 
 def get(lab: "Lab", *words: str) -> Any:
-    """What `kubectl get` finds, as values."""
+    """Run `kubectl get` and parse its JSON output."""
     return json.loads(kubectl(lab, "get", *words, "--output=json"))
 
 
 def addresses(lab: "Lab") -> dict[str, str]:
-    """What each Service of the lab has by the API server's word."""
+    """Return the load balancer addresses in each Service's status, by Service name."""
     found = get(lab, "services", f"--namespace={cluster.NAMESPACE}")["items"]
     given = {each["metadata"]["name"]: each["status"]["loadBalancer"].get("ingress", ()) for each in found}
     return {name: " and ".join(each["ip"] for each in ingress) for name, ingress in given.items()}
 
 
 def wait_for_proxy(lab: "Lab", node: str) -> None:
-    """Wait until kube-proxy of a node serves the Services, which it forgets with the node's power."""
+    """Wait until a node's kube-proxy has programmed the Service; a power cut erases its rules."""
 
     def serves() -> bool | None:
         try:
@@ -121,4 +121,4 @@ def wait_for_proxy(lab: "Lab", node: str) -> None:
             return None
         return SERVICE in known or None
 
-    control.wait_for(f"kube-proxy of {node} to know {SERVICE}", serves, TIMEOUT_S, 0.2)
+    control.wait_for(f"kube-proxy on {node} to program {SERVICE}", serves, TIMEOUT_S, 0.2)

@@ -1,4 +1,4 @@
-"""One lab: its folders, its machines, its wires; up, down, and one machine at a time for the faults."""
+"""Creates and removes a lab's directories, hosts and links, and powers single hosts on."""
 
 import fcntl
 import json
@@ -14,6 +14,7 @@ from typing import Any
 
 from bgplb_lab import control, credentials, kubectl, programs, standard
 from bgplb_lab.cluster import ClusterIssuer
+from bgplb_lab.conditions import IDEAL
 from bgplb_lab.errors import LabError, MissingPrerequisite, NotFound, RefusedByState
 from bgplb_lab.topology import FABRIC, OWN_PROGRAMS, Auth, Machine, Port, Role, Topology
 from pydantic import TypeAdapter
@@ -22,20 +23,20 @@ RUN_ROOT = Path("/run/bgplb-lab")
 DISK_ROOT = Path("/var/lib/bgplb-lab")
 NEEDED_PROGRAMS = ("ip", "nft", "nsenter", "bird", "birdc", "etcd", "wireguard-go", "wg")
 OWN_FOLDERS = ["bgplb", "bird", "keepalived", "kubernetes"]
-"""Below /etc, on each machine."""
-BOOT_TIMEOUT_S = 20.0
+"""Directories in /etc that are private to each host."""
+BOOT_TIMEOUT_S = 60.0
 BOOTSTRAP_TIMEOUT_S = 60.0
-"""For etcd's users and roles: an election first, and etcd takes its time over each password."""
+"""Time to create etcd's users and roles; includes an election and slow password hashing."""
 
 Say = Callable[[str], None]
 WRITTEN = TypeAdapter(Topology)
-"""How a lab's topology is noted while it stands."""
+"""Serializes the topology of a running lab."""
 
 
 def check_prerequisites() -> None:
-    """Raise MissingPrerequisite naming everything that is absent, at once."""
+    """Raise MissingPrerequisite unless root, all required programs and /dev/net/tun are available."""
     if os.geteuid() != 0:
-        raise MissingPrerequisite("the lab makes network namespaces and needs root: run it with sudo")
+        raise MissingPrerequisite("the lab creates network namespaces and needs root: run it with sudo")
     missing = [name for name in NEEDED_PROGRAMS if shutil.which(name, path=control.SERVICE_PATH) is None]
     if missing:
         raise MissingPrerequisite(f"programs are missing: {', '.join(missing)}; `make setup` installs them")
@@ -44,14 +45,14 @@ def check_prerequisites() -> None:
 
 
 def port_name(machine: str, port: Port) -> str:
-    """Name of the fabric's end of a link; an interface name has 15 characters at most."""
+    """Return the name of a host interface's veth peer, which is a bridge port. It must fit in 15 characters."""
     return f"{machine}.{port.name}"
 
 
 class Lab:
-    """A lab by its id. Every method may be called by a process that did not make the lab.
+    """A handle to a lab. Any process can use it, not only the one that started the lab.
 
-    `topology`: what `up` shall make. Without it, what stands under that id, or else the standard lab.
+    `topology` is what `up` builds. It defaults to that of the existing lab with this id, then to the standard one.
     """
 
     def __init__(self, lab_id: str, say: Say, topology: Topology | None = None) -> None:
@@ -67,40 +68,40 @@ class Lab:
 
     @property
     def machines(self) -> dict[str, Machine]:
-        """Every machine's description by name."""
+        """Host definitions by name."""
         return self.topology.machines
 
-    # What exists
+    # Queries and commands
 
     def standing(self) -> Topology | None:
-        """What the lab was made from, None without a lab."""
+        """Load the saved topology, or return None if the lab does not exist."""
         return WRITTEN.validate_json(self.note.read_bytes()) if self.note.exists() else None
 
     def exists(self) -> bool:
-        """Whether anything of this lab is left, running or not."""
+        """Return whether this lab still has a directory or a running host."""
         return self.run_folder.exists() or self.disk_folder.exists() or bool(self.pids())
 
     def pids(self) -> dict[str, int]:
-        """Running machines: name -> process id of their first process."""
+        """Return the PID of each running host's init process, by host name."""
         return control.machine_pids(self.specs_folder)
 
     def machine(self, name: str) -> Machine:
-        """The machine's description; raises NotFound with the names that exist."""
+        """Look up a host's definition; raises NotFound listing the valid names."""
         if name not in self.machines:
-            raise NotFound(f"no machine {name} in the lab; there are {', '.join(self.machines)}")
+            raise NotFound(f"no host {name} in the lab; available: {', '.join(self.machines)}")
         return self.machines[name]
 
     def pid(self, name: str) -> int:
-        """Process id of a running machine; raises NotFound or RefusedByState."""
+        """Return the PID of a running host's init; raises NotFound or RefusedByState."""
         self.machine(name)
         pid = self.pids().get(name)
         if pid is None:
             hint = "heal its power cut" if self.run_folder.exists() else f"`bgplb lab up --id {self.lab_id}` first"
-            raise RefusedByState(f"machine {name} of lab {self.lab_id} is not running: {hint}")
+            raise RefusedByState(f"host {name} of lab {self.lab_id} is not running: {hint}")
         return pid
 
     def command(self, name: str, request: dict[str, Any]) -> dict[str, Any]:
-        """One command to a machine's first process."""
+        """Send a command to a host's init."""
         return control.command(self.pid(name), request)
 
     def inside(
@@ -111,20 +112,20 @@ class Lab:
         timeout_s: float = control.COMMAND_TIMEOUT_S,
         environment: Mapping[str, str] | None = None,
     ) -> str:
-        """Run a program inside a machine and answer its output; raises LabError with its complaint."""
+        """Run a program on a host and return its stdout; raises LabError if it fails."""
         return control.run(control.enter(self.pid(name), argv, whole=True), stdin, timeout_s, environment)
 
     def path_in(self, name: str, path: str) -> Path:
-        """Where a file of a running machine is seen from outside."""
+        """Translate a path on a running host to one that is valid outside the lab."""
         return Path(f"/proc/{self.pid(name)}/root{path}")
 
     def log_folder(self, name: str) -> Path:
-        """Where the logs of a machine's services are; they outlive its power cuts."""
+        """The directory of a host's service logs, which survives power cuts."""
         return self.disk_folder / name / "log"
 
     @property
     def environment(self) -> dict[str, str]:
-        """What every process of the lab finds; kubectl is an administrator's where there is a cluster."""
+        """Environment variables of all lab processes, including the cluster's admin kubeconfig."""
         return {
             "PATH": f"{control.SERVICE_PATH}:{self.programs_folder}",
             "BGPLB_LAB": self.lab_id,
@@ -136,10 +137,10 @@ class Lab:
 
     @contextmanager
     def state(self) -> Iterator[dict[str, Any]]:
-        """The lab's note of active faults and the like, under a lock; what is changed inside is written at the end."""
+        """Lock and yield the lab's saved state, such as active faults. Changes are written when the block ends."""
         path = self.run_folder / "state.json"
         if not self.run_folder.exists():
-            raise NotFound(f"no lab {self.lab_id}; `bgplb lab up --id {self.lab_id}` makes it")
+            raise NotFound(f"no lab {self.lab_id}; `bgplb lab up --id {self.lab_id}` starts it")
         with (self.run_folder / "lock").open("w", encoding="utf-8") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             state = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {"schema": 1, "faults": []}
@@ -151,25 +152,27 @@ class Lab:
     # Up and down
 
     def up(self, daemons: bool = True) -> None:
-        """Make the lab and start everything; raises RefusedByState when it is there already.
+        """Create and start the lab; raises RefusedByState if it already exists.
 
-        Without `daemons`, our own services (orchestrators, agents, their BIRD) stay down: the network alone.
+        Without `daemons`, the orchestrators, the agents and their BIRD are not started.
         """
         check_prerequisites()
         if self.exists():
-            raise RefusedByState(f"lab {self.lab_id} exists already: `bgplb lab down --id {self.lab_id}` removes it")
+            raise RefusedByState(f"lab {self.lab_id} already exists: `bgplb lab down --id {self.lab_id}` removes it")
         found = programs.find(self.topology.pinned, self.say)
         members = len(self.topology.members)
-        self.say(f"lab {self.lab_id}: {len(self.machines) - 1} machines, {members} etcd members among them")
+        self.say(f"lab {self.lab_id}: {len(self.machines) - 1} hosts, including {members} etcd members")
+        if self.topology.network != IDEAL:
+            self.say(f"network: {self.topology.network}")
         try:
             self.build(daemons, found)
         except BaseException:
-            self.say(f"lab {self.lab_id} did not come up: removing what was made")
+            self.say(f"lab {self.lab_id} failed to start; cleaning up")
             self.down()
             raise
 
     def build(self, daemons: bool, pinned: Mapping[str, Path]) -> None:
-        """The work of `up`; what it leaves behind when it fails, `down` removes."""
+        """Create directories, hosts and links, and start services. On failure the caller must call `down`."""
         for folder in (self.specs_folder, self.disk_folder):
             folder.mkdir(parents=True, mode=0o750)
         with self.state() as state:
@@ -189,51 +192,51 @@ class Lab:
         self.make_bridges()
         for machine in self.machines.values():
             self.wire(machine)
-        self.say(f"namespaces and wires are there after {time.monotonic() - began:.1f} s; starting services")
-        asked = [machine for machine in self.machines.values() if machine.role in (Role.ETCD, Role.CONTROL_PLANE)]
-        for machine in asked:
+        self.say(f"namespaces and links ready after {time.monotonic() - began:.1f} s; starting services")
+        servers = [machine for machine in self.machines.values() if machine.role in (Role.ETCD, Role.CONTROL_PLANE)]
+        for machine in servers:
             self.start_services(machine, daemons)
         if self.topology.auth is not Auth.NONE:
             words = credentials.bootstrap_words(self.topology)
             self.inside(self.topology.orchestrators[0], self.programs.bgplb, *words, timeout_s=BOOTSTRAP_TIMEOUT_S)
-            self.say(f"etcd wants a log-in by {self.topology.auth} from now on")
+            self.say(f"etcd now requires {self.topology.auth} authentication")
         cluster = bool(self.topology.having(Role.CONTROL_PLANE))
         if cluster:
             kubectl.install(self)
         for machine in self.machines.values():
-            if machine not in asked:
+            if machine not in servers:
                 self.start_services(machine, daemons)
         if cluster and daemons:
             kubectl.serve(self)
 
     def down(self) -> None:
-        """Remove everything of this lab, whatever state it is in; raises NotFound when there is nothing."""
+        """Kill the lab's hosts and delete its directories, in any state; raises NotFound if the lab does not exist."""
         if not self.exists():
             raise NotFound(f"no lab {self.lab_id}")
-        # Again until none is seen: an `up` that was killed may have left some that were just starting.
+        # Repeat until none is left: a killed `up` may have left hosts that are still starting.
         while found := control.processes_of(self.specs_folder):
             for pid, name in found.items():
                 control.kill_machine(name, pid)
         for folder in (self.run_folder, self.disk_folder):
             shutil.rmtree(folder, ignore_errors=False) if folder.exists() else None
         for root in (RUN_ROOT, DISK_ROOT):
-            with suppress(OSError):  # another lab is in it, or has just taken it away
+            with suppress(OSError):  # still used, or just removed, by another lab
                 root.rmdir()
 
     def write_manifests(self) -> None:
-        """The folder of manifests that the orchestrators share."""
+        """Write the manifest directory that the orchestrators share."""
         folder = self.disk_folder / "manifests"
         folder.mkdir()
         for name, text in self.topology.manifests.items():
             (folder / name).write_text(text, encoding="utf-8")
 
-    # One machine
+    # Single hosts
 
     def power_on(self, name: str) -> None:
-        """Start a machine that is off, with the same disk and an empty /run, wire it and start its services."""
+        """Boot a powered-off host with its old disk and an empty /run, connect it and start its services."""
         machine = self.machine(name)
         if name in self.pids():
-            raise RefusedByState(f"machine {name} is running")
+            raise RefusedByState(f"host {name} is already running")
         with self.state() as state:
             daemons = bool(state["daemons"])
         self.remove_ports(machine)
@@ -242,14 +245,14 @@ class Lab:
         self.start_services(machine, daemons)
 
     def launch(self, machine: Machine) -> tuple[Machine, "subprocess.Popen[str]"]:
-        """Start a machine's first process; `finish_launch` waits for it."""
+        """Start a host's init; `finish_launch` waits for it."""
         spec = self.specs_folder / f"{machine.name}.json"
         spec.write_text(json.dumps(self.machine_spec(machine)), encoding="utf-8")
         argv = [*self.programs.script("machine"), str(spec)]
         return machine, subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
 
     def finish_launch(self, machine: Machine, process: "subprocess.Popen[str]") -> None:
-        """Wait until the machine is ready; raises LabError naming its log when it did not come up."""
+        """Wait until the host has booted; raises LabError naming its log if it failed."""
         try:
             process.communicate(timeout=BOOT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
@@ -257,10 +260,10 @@ class Lab:
         if process.returncode != 0:
             log = self.log_folder(machine.name) / "machine.log"
             tail = log.read_text(encoding="utf-8").strip().splitlines()[-1:] if log.exists() else []
-            raise LabError(f"machine {machine.name} did not come up: {' '.join(tail) or 'no word'} (log: {log})")
+            raise LabError(f"host {machine.name} failed to start: {' '.join(tail) or 'no output'} (log: {log})")
 
     def make_disk(self, machine: Machine, issuer: credentials.Issuer, of_cluster: ClusterIssuer) -> None:
-        """Make a machine's disk, with the files that an operator would have put there; each start finds it as left."""
+        """Create a host's persistent directories, configuration files and credentials."""
         disk = self.disk_folder / machine.name
         for folder in ("lib", "log", *(f"etc/{name}" for name in OWN_FOLDERS)):
             (disk / folder).mkdir(parents=True)
@@ -272,7 +275,7 @@ class Lab:
             credentials.write(disk / "etc/kubernetes", relative, text)
 
     def machine_spec(self, machine: Machine) -> dict[str, Any]:
-        """What the machine's first process needs to know, see `machine.py`."""
+        """Build the spec that the host's init reads, see `guest/machine.py`."""
         disk = self.disk_folder / machine.name
         binds = [[str(disk / "lib"), "/var/lib/bgplb"], *([str(disk / f"etc/{n}"), f"/etc/{n}"] for n in OWN_FOLDERS)]
         if machine.role in (Role.ORCHESTRATOR, Role.CONTROL_PLANE):
@@ -297,27 +300,29 @@ class Lab:
         }
 
     def batch(self, name: str, lines: list[str]) -> None:
-        """Run lines of `ip` commands in a machine's network, all in one process."""
+        """Run commands with `ip -batch` in a host's network namespace."""
         if lines:
             argv = control.enter(self.pid(name), ["ip", "-batch", "-"], whole=False)
             control.run(argv, "".join(f"{line}\n" for line in lines))
 
     def make_bridges(self) -> None:
-        """A bridge for each link, so that a cut takes no carrier from the neighbour: real networks don't either."""
+        """Create one bridge per link, so that a cut leaves the peer's carrier up, as in a switched network."""
         lines = []
         for bridge in self.topology.bridges:
             lines.append(f"link add {bridge} type bridge forward_delay 0 mcast_snooping 0")
             lines.append(f"link set {bridge} up")
+        for tap, bridge in self.topology.taps.items():
+            lines += [f"tuntap add {tap} mode tap", f"link set {tap} master {bridge} up"]
         self.batch(FABRIC, lines)
 
     def wire(self, machine: Machine) -> None:
-        """Give a running machine its interfaces, addresses, routes and NAT."""
+        """Configure a running host's interfaces, addresses, routes and nftables rules."""
         pid = self.pid(machine.name)
         fabric, inside = [], []
         for port in machine.ports:
             end = port_name(machine.name, port)
             fabric.append(f"link add {end} mtu {port.mtu} type veth peer name {port.name} mtu {port.mtu} netns {pid}")
-            fabric.append(f"link set {end} master {port.bridge} up")
+            fabric.append(f"link set {end} master {port.segment or port.bridge} up")
             inside.append(f"link set {port.name} up")
             inside += [f"addr add {address} dev {port.name}" for address in port.addresses]
         inside += [f"addr add {address} dev lo" for address in machine.extra_addresses]
@@ -328,24 +333,24 @@ class Lab:
             control.run(control.enter(pid, ["nft", "-f", "-"], whole=False), machine.nft)
 
     def remove_ports(self, machine: Machine) -> None:
-        """Take the fabric's ends away; the kernel removes those of a dead machine too, but in its own time."""
+        """Delete a host's bridge-side veth ends; the kernel removes those of a dead host only asynchronously."""
         names = {port_name(machine.name, port) for port in machine.ports}
         argv = control.enter(self.pid(FABRIC), ["ip", "-j", "link"], whole=False)
         present = {link["ifname"] for link in json.loads(control.run(argv))}
         self.batch(FABRIC, [f"link del {name}" for name in sorted(names & present)])
 
     def start_services(self, machine: Machine, daemons: bool) -> None:
-        """Start a machine's services, ours only when `daemons` is true."""
+        """Start a host's services; bgplb's own only if `daemons` is set."""
         for service in machine.services:
             if daemons or not service.daemon_of_ours:
                 self.command(machine.name, {"cmd": "start", "name": service.name})
 
 
 def new_lab_id() -> str:
-    """A short random id, so that two labs can stand side by side."""
+    """Return a short random id, so that several labs can run at once."""
     return secrets.token_hex(2)
 
 
 def existing_labs() -> list[str]:
-    """Ids of all labs of which something is left on this machine."""
+    """Ids of all labs that have a directory, running or not."""
     return sorted({entry.name for root in (RUN_ROOT, DISK_ROOT) if root.exists() for entry in root.iterdir()})

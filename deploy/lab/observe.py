@@ -1,4 +1,9 @@
-"""What the daemons and the machines say: replicas by their admin sockets, the edge by its kernel and WireGuard."""
+"""Reads a running lab's state: orchestrators through their admin sockets, edges through routes and WireGuard.
+
+A pool's owner is the gateway that serves its addresses. Its record is its state machine's entry in `fsm dump`. A plan
+is a failover that the leader prepares in advance, for the edge to carry out on its own. An epoch is a number that rises
+with each assignment of a pool to a gateway, so that stale ones can be rejected.
+"""
 
 import json
 from collections.abc import Callable, Iterable, Mapping
@@ -21,29 +26,29 @@ FOREIGN_ROUTES = {Role.EDGE: ("192.0.2.64/26", "main"), Role.GATEWAY: ("198.18.6
 
 
 def replica(lab: Lab, request: dict[str, Any]) -> dict[str, Any]:
-    """Ask the orchestrators one after the other; raises Unreachable when none answers."""
-    refusals = []
+    """Send an admin request to each orchestrator until one replies; raises Unreachable if none does."""
+    errors = []
     running = lab.pids()
     for name in lab.topology.orchestrators:
         if name not in running:
-            refusals.append(f"{name} is off")
+            errors.append(f"{name} is off")
             continue
         try:
             answer = control.ask_socket(f"/proc/{running[name]}/root/run/bgplb/{name}.sock", request)
         except Unreachable as failed:
-            refusals.append(str(failed))
+            errors.append(str(failed))
             continue
         if "error" in answer:
-            refusals.append(f"{name}: {answer['error']}")
+            errors.append(f"{name}: {answer['error']}")
         elif answer.get("store", answer).get("age_ms", 0) < 0:
-            refusals.append(f"{name} has just started, and has not read the store yet")
+            errors.append(f"{name} has just started and has not read etcd yet")
         else:
             return answer
-    raise Unreachable(f"no orchestrator answers: {'; '.join(refusals)}")
+    raise Unreachable(f"no orchestrator answers: {'; '.join(errors)}")
 
 
 def pool(lab: Lab) -> dict[str, Any]:
-    """The pool's machine as `fsm dump -o json` gives it, with its history; raises Unreachable while there is none."""
+    """Return the pool's state and history, as in `bgplb fsm dump -o json`; raises Unreachable if it is unknown."""
     for machine in replica(lab, {"cmd": "dump", "history": HISTORY})["machines"]:
         if machine["type"] == "pool" and machine["name"] == lab.topology.pool:
             return dict(machine)
@@ -51,9 +56,10 @@ def pool(lab: Lab) -> dict[str, Any]:
 
 
 def situation(lab: Lab, owner: str | None, with_standby: bool) -> tuple[dict[str, Any] | None, str]:
-    """The pool's machine if it is ActiveHealthy at `owner` (any, if None), else None; and what was seen, in a sentence.
+    """Return the pool's state and history if it is settled (otherwise None), and a one-line status for messages.
 
-    Owner and standby must also be ready in the replica's own view when `with_standby` is true.
+    Settled means ActiveHealthy on `owner`, or on any gateway if that is None. With `with_standby`, the orchestrator
+    must also report owner and standby as ready.
     """
     try:
         machine = pool(lab)
@@ -74,14 +80,17 @@ def situation(lab: Lab, owner: str | None, with_standby: bool) -> tuple[dict[str
 
 
 def wait_settled(lab: Lab, timeout_s: float, owner: str | None = None, with_standby: bool = True) -> dict[str, Any]:
-    """Wait until `situation` is good; raises TimedOut saying what was seen last."""
+    """Wait until the pool is healthy, on gateway `owner` if given, and return its state and history.
+
+    With `with_standby`, both owner and standby must also be ready. Raises TimedOut with the last state seen.
+    """
     last = ["nothing"]
 
     def probe() -> dict[str, Any] | None:
         machine, last[0] = situation(lab, owner, with_standby)
         return machine
 
-    wanted = f"pool {lab.topology.pool} ActiveHealthy at {owner or 'any gateway'}"
+    wanted = f"pool {lab.topology.pool} to be ActiveHealthy at {owner or 'any gateway'}"
     wanted += " with a ready standby" if with_standby else ""
     try:
         return control.wait_for(wanted, probe, timeout_s, 0.05)
@@ -90,7 +99,7 @@ def wait_settled(lab: Lab, timeout_s: float, owner: str | None = None, with_stan
 
 
 def wait_ready(lab: Lab, timeout_s: float) -> None:
-    """Wait until every gateway of the lab is ready, in a replica's view."""
+    """Wait until an orchestrator reports every gateway as ready."""
 
     def probe() -> bool | None:
         try:
@@ -103,7 +112,10 @@ def wait_ready(lab: Lab, timeout_s: float) -> None:
 
 
 def wait_armed(lab: Lab, timeout_s: float, owner: str) -> dict[str, Any]:
-    """Wait until the pool is settled at `owner` and its edge has a plan for that owner's death; several have none."""
+    """Wait until the pool is healthy on gateway `owner` with a failover prepared on the edge; return its record.
+
+    With several edges no failover is prepared in advance, so a ready standby is enough.
+    """
 
     def probe() -> dict[str, Any] | None:
         machine, _ = situation(lab, owner, with_standby=True)
@@ -113,17 +125,18 @@ def wait_armed(lab: Lab, timeout_s: float, owner: str) -> dict[str, Any]:
 
 
 def states_since(machine: dict[str, Any], seq: int) -> tuple[str, ...]:
-    """The states that the machine entered after history entry `seq`; a state that it stayed in does not count.
+    """Return the states that the pool entered after history entry `seq`.
 
-    The leader also records what it reserves while nothing moves: the numbers of a plan.
+    Entries that leave the state unchanged, such as preparing a failover, are skipped.
     """
     return tuple(entry["to"] for entry in machine["history"] if entry["seq"] > seq and entry["to"] != entry["from"])
 
 
 def phases_since(machine: dict[str, Any], seq: int) -> dict[str, float]:
-    """The phase times of all transitions after history entry `seq`, in ms, each from the clock that measured it.
+    """Return the duration in ms of each failover phase recorded in a pool's history after entry number `seq`.
 
-    Without the edge's own estimate of the outage, which comes later: the lab counts packets.
+    Each duration comes from the clock of the host that measured it. The edge's own outage estimate is excluded: it
+    arrives later, and the lab counts packets instead.
     """
     phases: dict[str, float] = {}
     for entry in machine["history"]:
@@ -133,13 +146,13 @@ def phases_since(machine: dict[str, Any], seq: int) -> dict[str, float]:
 
 
 def last_seq(machine: dict[str, Any]) -> int:
-    """Number of the newest history entry, -1 when there is none."""
+    """Return the sequence number of the newest entry in a pool's history, or -1 if it is empty."""
     return max((int(entry["seq"]) for entry in machine["history"]), default=-1)
 
 
 @dataclass(frozen=True)
 class Steering:
-    """Where the edge sends the pool, whom it believes, and who announces it. All by gateway name."""
+    """The gateways to which an edge maps a pool's prefixes, in its kernel routes, WireGuard AllowedIPs and BGP."""
 
     routes: tuple[str, ...]
     allowed: tuple[str, ...]
@@ -147,7 +160,7 @@ class Steering:
 
 
 def gateway_devices(lab: Lab, edge: str) -> dict[str, str]:
-    """The edge's tunnel interfaces by their alias: interface -> gateway."""
+    """Map each of an edge's tunnel interfaces to its gateway's name, taken from the interface alias."""
     links = json.loads(lab.inside(edge, "ip", "-j", "link"))
     return {
         link["ifname"]: link["ifalias"].removeprefix(ALIAS)
@@ -157,23 +170,26 @@ def gateway_devices(lab: Lab, edge: str) -> dict[str, str]:
 
 
 def steering(lab: Lab) -> Steering:
-    """What all edges that are on do; where they differ, all that was found, and at which edge nobody."""
+    """Return the gateways to which the running edges send the pool's traffic.
+
+    If the edges disagree, the result is the union, with "nobody at EDGE" for an edge that has no gateway.
+    """
     found = {edge: steering_at(lab, edge) for edge in lab.topology.edges if edge in lab.pids()}
 
-    def said(of: Callable[[Steering], tuple[str, ...]]) -> tuple[str, ...]:
+    def merged(of: Callable[[Steering], tuple[str, ...]]) -> tuple[str, ...]:
         names = {edge: of(seen) for edge, seen in found.items()}
         if len(set(names.values())) == 1:
             return next(iter(names.values()))
-        nobody = {f"nobody at {edge}" for edge, who in names.items() if not who}
-        return tuple(sorted(nobody.union(*names.values())))
+        missing = {f"nobody at {edge}" for edge, who in names.items() if not who}
+        return tuple(sorted(missing.union(*names.values())))
 
-    return Steering(said(lambda s: s.routes), said(lambda s: s.allowed), said(lambda s: s.announced))
+    return Steering(merged(lambda s: s.routes), merged(lambda s: s.allowed), merged(lambda s: s.announced))
 
 
 def steering_at(lab: Lab, edge: str) -> Steering:
-    """Read the edge's kernel and WireGuard; an interface without our alias shows as itself.
+    """Read which gateways one edge sends the pool to, from its routes and WireGuard peers, merged over all prefixes.
 
-    Where the prefixes of the pool differ, all that was found of any is told, and which prefixes nobody has.
+    An interface without a bgplb alias is listed by its own name.
     """
     devices = gateway_devices(lab, edge)
     dumps = {name: believed(lab.inside(edge, "wg", "show", device, "dump")) for device, name in devices.items()}
@@ -186,17 +202,20 @@ def steering_at(lab: Lab, edge: str) -> Steering:
 
 
 def agreed(names: Mapping[str, tuple[str, ...]]) -> tuple[str, ...]:
-    """What is said of each prefix of the pool, as one answer."""
+    """Return the union of the gateways in `names` (prefix -> gateways).
+
+    If only some prefixes lack a gateway, "nobody for PREFIX" is added for each of them.
+    """
     if len(set(names.values())) == 1:
         return next(iter(names.values()))
-    nobody = {f"nobody for {prefix}" for prefix, said in names.items() if not said}
-    return tuple(sorted(nobody.union(*names.values())))
+    missing = {f"nobody for {prefix}" for prefix, gateways in names.items() if not gateways}
+    return tuple(sorted(missing.union(*names.values())))
 
 
 def steering_of(
     lab: Lab, edge: str, prefix: str, devices: Mapping[str, str], dumps: Mapping[str, list[list[str]]]
 ) -> Steering:
-    """The same for one prefix, which may be in no table. `dumps`: allowed IPs of the peers of each gateway's tunnel."""
+    """Read which gateways an edge sends one prefix to. `dumps`: the peers' AllowedIPs on each gateway's tunnel."""
 
     def routed(table: str) -> tuple[str, ...]:
         family = "-6" if ":" in prefix else "-4"
@@ -214,7 +233,7 @@ def steering_of(
 
 
 def believed(dump: str) -> list[list[str]]:
-    """Allowed IPs of each real peer in `wg show DEVICE dump`; a parking peer has neither endpoint nor handshake."""
+    """Parse each peer's AllowedIPs from `wg show DEVICE dump`, skipping peers with neither endpoint nor handshake."""
     peers = []
     for line in dump.splitlines()[1:]:
         _, _, endpoint, allowed, handshake, *_ = line.split("\t")
@@ -224,22 +243,25 @@ def believed(dump: str) -> list[list[str]]:
 
 
 def left_on(lab: Lab, gateway: str, like: str) -> tuple[str, ...]:
-    """What a gateway that lost the pool still has of it; `like` is a gateway whose rules are known to be right."""
+    """Describe the pool's routes, AllowedIPs and policy rules that remain for `gateway` after it lost the pool.
+
+    A policy rule counts as left over if the gateway `like` does not have it.
+    """
     left = []
     for prefix in lab.topology.prefixes:
         if f"{prefix} " in bird_route(lab, gateway, prefix):
             left.append(f"{gateway}'s BIRD still has {prefix}")
     seen = steering(lab)
-    for what, names in (("steers to", seen.routes), ("believes", seen.allowed), ("hears", seen.announced)):
+    for what, names in (("a route", seen.routes), ("AllowedIPs", seen.allowed), ("an announcement", seen.announced)):
         if gateway in names:
-            left.append(f"the edge {what} {gateway} for {lab.topology.pool}")
+            left.append(f"the edge still has {what} for {lab.topology.pool} via {gateway}")
     extra = our_rules(lab, gateway) - our_rules(lab, like)
-    left += [f"{gateway} has a rule that {like} has not: {rule}" for rule in sorted(extra)]
+    left += [f"{gateway} has a rule that {like} lacks: {rule}" for rule in sorted(extra)]
     return tuple(left)
 
 
 def bird_route(lab: Lab, machine: str, prefix: str) -> str:
-    """What our BIRD of a machine answers about a prefix, empty when it has no such route (reply code 8001)."""
+    """Output of `show route PREFIX` from bgplb's BIRD on a host; empty if there is no route (reply code 8001)."""
     try:
         return lab.inside(machine, "birdc", "-s", OUR_BIRD_SOCKET, "show", "route", prefix)
     except LabError as absent:
@@ -249,13 +271,13 @@ def bird_route(lab: Lab, machine: str, prefix: str) -> str:
 
 
 def our_rules(lab: Lab, machine: str) -> set[str]:
-    """Our policy rules of a machine, as iproute2 prints them."""
+    """Return bgplb's policy rules on a host, as iproute2 prints them."""
     lines = [line for family in ("-4", "-6") for line in lab.inside(machine, "ip", family, "-d", "rule").splitlines()]
     return {" ".join(line.split()) for line in lines if line.split()[-1:] == ["77"] and "proto" in line}
 
 
 def plant_foreign(lab: Lab, machines: Iterable[str]) -> None:
-    """Things that look like ours and are not: a rule in our range, a neighbouring route, a table with our name's root.
+    """Add a policy rule, route and nftables table resembling bgplb's to each host, to test that it leaves them alone.
 
     The operator's BIRD on the edge has had a foreign static protocol from the start.
     """
@@ -268,19 +290,19 @@ def plant_foreign(lab: Lab, machines: Iterable[str]) -> None:
 
 
 def foreign(lab: Lab, machines: Iterable[str]) -> dict[str, str]:
-    """The planted things as they are now: name -> text as printed by their own tools, empty when gone."""
+    """Return a listing of each third-party rule, route and table from `plant_foreign`; empty for one that is gone."""
     found: dict[str, str] = {}
     for machine in machines:
         prefix, table = FOREIGN_ROUTES[lab.machine(machine).role]
-        looks = {
+        commands = {
             "rule": ("ip", "-d", "rule", "show", "priority", str(FOREIGN_PRIORITY)),
             "route": ("ip", "-d", "route", "show", "table", table, "exact", prefix),
             "nft table": ("nft", "list", "table", "inet", FOREIGN_TABLE),
         }
         if lab.machine(machine).role is Role.EDGE:
-            ask = ("birdc", "-s", OPERATOR_BIRD_SOCKET, "show", "route", "protocol", "foreign_static")
-            looks["BIRD protocol"] = ask
-        for what, argv in looks.items():
+            query = ("birdc", "-s", OPERATOR_BIRD_SOCKET, "show", "route", "protocol", "foreign_static")
+            commands["BIRD protocol"] = query
+        for what, argv in commands.items():
             try:
                 found[f"{what} on {machine}"] = lab.inside(machine, *argv).strip()
             except LabError as gone:

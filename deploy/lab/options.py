@@ -1,33 +1,31 @@
-"""What the lab's commands have in common: options, words for people, errors as exit codes."""
+"""Options, output and error handling shared by the lab's commands."""
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
-from bgplb_lab import scenario, standard
+from bgplb_lab import demo, standard
 from bgplb_lab.addresses import SITES
+from bgplb_lab.conditions import RANGES, SWITCHES, WAN, Conditions, Preset
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab, new_lab_id
 from bgplb_lab.standard import PLAIN, Family, Options
 from bgplb_lab.topology import Auth
-from rich.console import Console
 
-out, err = Console(soft_wrap=True), Console(stderr=True, soft_wrap=True)
+from orchestrator.cli.verify.reports import JsonOption as JsonOption
+from orchestrator.cli.verify.reports import KeepOption as KeepOption
+from orchestrator.cli.verify.reports import NewIdOption as NewIdOption
+from orchestrator.cli.verify.reports import PictureOption as PictureOption
+from orchestrator.cli.verify.reports import check_writable as check_writable
+from orchestrator.cli.verify.reports import err as err
+from orchestrator.cli.verify.reports import out as out
+from orchestrator.cli.verify.reports import say as say
+from orchestrator.cli.verify.reports import write as write
 
 FamilyOption = Annotated[
-    Family, typer.Option("--family", help="IP versions of the probes; with both, a number counts only if both answer.")
+    Family, typer.Option("--family", help="IP versions of the probes; with both, a probe needs a reply over each.")
 ]
-JsonOption = Annotated[
-    Path | None, typer.Option("--json", help="Write all results into this file.", show_default=False)
-]
-PictureOption = Annotated[Path | None, typer.Option("--picture", help="Draw a picture into this file (SVG).")]
-NewIdOption = Annotated[
-    str | None, typer.Option("--id", help="Name of the lab. Default: a random one.", show_default=False)
-]
-KeepOption = Annotated[bool, typer.Option("--keep", help="Keep the lab afterwards.")]
 AuthOption = Annotated[
     Auth,
     typer.Option("--auth", help="How daemons and commands log in to etcd; certificate and password use TLS."),
@@ -48,38 +46,51 @@ EgressOption = Annotated[
 ]
 
 
-def say(line: str) -> None:
-    """Progress for people, on standard error, so that standard output stays clean."""
-    err.print(line, style="dim", highlight=False)
+def ranged(flag: str, field: str, text: str) -> Any:
+    """Return a command-line option for a numeric field of `Conditions`, limited to that field's allowed range."""
+    low, high = RANGES[field]
+    return typer.Option(flag, min=low, max=high, help=text, show_default=False)
+
+
+NetworkOption = Annotated[
+    Preset, typer.Option("--network", help=f"Preset of network conditions, which other options override. wan: {WAN}.")
+]
+RttOption = Annotated[int | None, ranged("--rtt", "rtt_ms", "Round trip from gateways to edges and etcd, in ms.")]
+JitterOption = Annotated[int | None, ranged("--jitter", "jitter_percent", "Jitter in percent of the delay.")]
+RateOption = Annotated[int | None, ranged("--rate", "rate_mbit", "Uplink rate in each direction, in Mbit/s.")]
+QueueOption = Annotated[int | None, ranged("--queue", "queue_ms", "Queue of the rate limit, in ms. Default: 400.")]
+SharedNatOption = Annotated[
+    bool | None,
+    typer.Option("--shared-nat/--no-shared-nat", help="All gateways share one NAT and uplink.", show_default=False),
+]
+FirewallsOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--firewalls/--no-firewalls", help="Default-deny firewalls on edges and gateways.", show_default=False
+    ),
+]
+
+
+def conditions_of(preset: Preset, *values: int | None) -> Conditions:
+    """Return the preset overridden by `values`: --rtt, --jitter, --rate, --queue, --shared-nat and --firewalls."""
+    try:
+        return preset.conditions.override(dict(zip((*RANGES, *SWITCHES), values, strict=True)))
+    except ValueError as problem:
+        raise typer.BadParameter(f"allowed: {problem} (--rate)", param_hint="--queue") from problem
 
 
 @contextmanager
 def telling_errors() -> Iterator[None]:
-    """Turn the lab's errors into one sentence and their exit code."""
+    """Turn a LabError into a one-line message and its exit code."""
     try:
         yield
-    except scenario.Interrupted as signalled:
+    except demo.Interrupted as signalled:
         raise typer.Exit(1) from signalled
     except LabError as problem:
         err.print(f"bgplb lab: {problem}", style="red", highlight=False, markup=False)
         raise typer.Exit(problem.exit_code) from problem
 
 
-def write(path: Path | None, text: str) -> None:
-    """Write a result, making its folder."""
-    if path is not None:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text, encoding="utf-8")
-        say(f"written: {path}")
-
-
-def check_writable(*paths: Path | None) -> None:
-    """Refuse a path that can't be written before the work and not after it."""
-    for path in paths:
-        if path is not None and (path.is_dir() or (path.exists() and not os.access(path, os.W_OK))):
-            raise typer.BadParameter(f"{path} can't be written")
-
-
 def new_lab(lab_id: str | None, options: Options = PLAIN) -> Lab:
-    """A standard lab that does not stand yet; under a random name unless one is given."""
+    """Return a standard lab, not yet started, with a random id unless one is given."""
     return Lab(lab_id or new_lab_id(), say, standard.topology(options))

@@ -1,4 +1,4 @@
-"""Programs that the system has no package of, out of the cache in which the set-up keeps them."""
+"""Locates the fixed versions of third-party programs that `deploy/setup/pinned.py` fetches or builds."""
 
 import subprocess
 import sys
@@ -14,25 +14,25 @@ SILENT_S, SAY_EVERY_S = 2.0, 60.0
 
 
 def find(names: Sequence[str], say: Callable[[str], None]) -> dict[str, Path]:
-    """Where each of them is, made first where it has to be; raises MissingPrerequisite saying why there is none."""
+    """Return each program's path, fetching or building it if needed; raises MissingPrerequisite on failure."""
     if not names:
         return {}
-    began, patience_s = time.monotonic(), SILENT_S
-    paths = complaint = ""
+    began, timeout_s = time.monotonic(), SILENT_S
+    paths = stderr = ""
     command = [sys.executable, str(MAKER), "--wait", *names]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             while True:
                 try:
-                    paths, complaint = process.communicate(timeout=patience_s)
+                    paths, stderr = process.communicate(timeout=timeout_s)
                     break
                 except subprocess.TimeoutExpired:
                     passed = f"{(time.monotonic() - began) / 60:.0f} min so far"
-                    say(f"looking for the cluster's servers; they are built once, in some 20 minutes ({passed})")
-                    patience_s = SAY_EVERY_S
+                    say(f"preparing {', '.join(names)}; a first build takes several minutes ({passed})")
+                    timeout_s = SAY_EVERY_S
         finally:
             process.terminate()
     if process.returncode != 0:
-        raise MissingPrerequisite(f"programs are missing: {complaint.strip()}")
-    found = [Path(line) for line in paths.splitlines() if line.startswith("/")]  # among lines of progress
+        raise MissingPrerequisite(f"programs are missing: {stderr.strip()}")
+    found = [Path(line) for line in paths.splitlines() if line.startswith("/")]  # skip progress lines
     return dict(zip(names, found, strict=True))

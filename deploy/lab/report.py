@@ -1,25 +1,30 @@
-"""What a demo or a bench tells: JSON for programs, tables for people. Pure but for the table's terminal."""
+"""Formats demo, scenario and benchmark results as JSON and as tables.
+
+The BFD baseline is the time that BIRD and BFD alone need to withdraw a failed gateway's route.
+"""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from bgplb_lab.checks import Check, Facts
+from bgplb_lab.conditions import IDEAL, Conditions
 from bgplb_lab.counting import Counts, median, nearest_rank
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
 SCHEMA = 1
+TARGET_RATIO, TARGET_RATIO_WITH_DELAY = 1.05, 1.15
 
 
-def ratio(outage_ms: float, floor_ms: float | None) -> float | None:
-    """Outage / floor of the same cut; None without a floor."""
-    return round(outage_ms / floor_ms, 3) if floor_ms else None
+def ratio(outage_ms: float, floor_ms: float | None, network: Conditions = IDEAL) -> float | None:
+    """Return (outage - RTT) / BFD detection time; None if `floor_ms`, the time until route withdrawal, is unknown."""
+    return round(network.ratio(outage_ms, floor_ms), 3) if floor_ms else None
 
 
 def probe_json(counts: Counts) -> dict[str, Any]:
-    """The figures of one run of probes."""
+    """Return a probe run's statistics as JSON."""
     return {
         "interval_ms": counts.interval_ms,
         "sent": counts.sent,
@@ -32,7 +37,7 @@ def probe_json(counts: Counts) -> dict[str, Any]:
 
 
 def families_json(counts: Counts) -> dict[str, Any]:
-    """What was lost over each IP version; the figures around it take a number for lost when it is so over any."""
+    """Loss per IP version. The overall figures count a probe as lost if it was lost over any version."""
     return {
         version: {"lost": own.lost, "late": own.late, "outage_ms": own.outage_ms}
         for version, own in counts.families.items()
@@ -40,7 +45,7 @@ def families_json(counts: Counts) -> dict[str, Any]:
 
 
 def demo_json(facts: Facts, checks: Sequence[Check], phases_ms: Mapping[str, float], took_s: float) -> dict[str, Any]:
-    """The record of a demo, schema 1."""
+    """Return the failover demo's measurements and check results as JSON."""
     return {
         "schema": SCHEMA,
         "scenario": "power-cut",
@@ -48,7 +53,8 @@ def demo_json(facts: Facts, checks: Sequence[Check], phases_ms: Mapping[str, flo
         "to": facts.target,
         "probe": probe_json(facts.outage),
         "floor_ms": facts.floor_ms,
-        "ratio": ratio(facts.outage.outage_ms, facts.floor_ms),
+        "ratio": ratio(facts.outage.outage_ms, facts.floor_ms, facts.network),
+        "network": asdict(facts.network),
         "phases_ms": dict(phases_ms),
         "states": list(facts.states),
         "epoch": {"before": facts.epoch_before, "after": facts.epoch_after},
@@ -61,7 +67,7 @@ def demo_json(facts: Facts, checks: Sequence[Check], phases_ms: Mapping[str, flo
 
 
 def numbers(title: str, *columns: str) -> Table:
-    """An empty table for people: names in the first column, numbers in the others."""
+    """Return an empty table with a label column followed by right-aligned numeric columns."""
     table = Table(title=title, title_justify="left")
     for column in columns:
         table.add_column(column, justify="left" if column == columns[0] else "right")
@@ -69,7 +75,7 @@ def numbers(title: str, *columns: str) -> Table:
 
 
 def medians(title: str, rows: Mapping[str, Sequence[float]]) -> Table:
-    """The median and the worst of each row's values; a row without any is left out."""
+    """Return a table with the median and maximum of each row; empty rows are omitted."""
     table = numbers(title, "figure", "median", "worst")
     for name, values in rows.items():
         if values:
@@ -78,30 +84,52 @@ def medians(title: str, rows: Mapping[str, Sequence[float]]) -> Table:
 
 
 def demo_tables(document: Mapping[str, Any]) -> Group:
-    """The record of a demo for people."""
+    """Render the demo's JSON result as tables."""
     probe = document["probe"]
     figures = Table(title=f"power cut of {document['from']}, taken over by {document['to']}", title_justify="left")
     figures.add_column("figure")
     figures.add_column("value", justify="right")
     figures.add_column("meaning", style="dim")
     rows = [
-        ("outage", f"{probe['outage_ms']:.0f} ms", "longest run of lost probes, one each 2 ms"),
+        ("outage", f"{probe['outage_ms']:.0f} ms", "longest run of lost probes, one every 2 ms"),
         *family_rows(probe),
         ("lost", str(probe["lost"]), f"of {probe['sent']} probes around the cut, {probe['late']} late"),
-        ("floor", milliseconds(document["floor_ms"]), "what BIRD and BFD alone need, same cut, unmanaged prefix"),
-        ("outage / floor", "unknown" if document["ratio"] is None else f"{document['ratio']:.2f}", "1 is perfect"),
+        ("baseline", milliseconds(document["floor_ms"]), "BIRD and BFD alone: unmanaged prefix, same cut"),
+        *delay_rows(document),
+        (ratio_name(document), "unknown" if document["ratio"] is None else f"{document['ratio']:.2f}", "1 is perfect"),
         *((f"phase: {name}", f"{value:.1f} ms", "") for name, value in document["phases_ms"].items()),
         ("return", f"{document['return']['ready_after_s']:.1f} s", "old owner ready again as standby, nothing moved"),
         ("drain", f"{document['drain']['lost']} lost", f"of {document['drain']['sent']} probes across a planned move"),
-        ("sender's pause", f"{probe['sched_gap_ms']:.1f} ms", "longest of the probes' sender: the machine's own noise"),
+        ("sender's pause", f"{probe['sched_gap_ms']:.1f} ms", "longest scheduling delay of the probe sender"),
     ]
     for row in rows:
         figures.add_row(*row)
     return Group(figures, check_table(document["checks"]), Text(f"took {document['took_s']:.0f} s"))
 
 
+def network_of(document: Mapping[str, Any]) -> Conditions:
+    """Return the network conditions stored in a JSON result."""
+    return Conditions(**document.get("network", {}))
+
+
+def ratio_name(document: Mapping[str, Any]) -> str:
+    """Return the label for a result's outage ratio, whose formula depends on path delay."""
+    return "(outage - RTT) / BFD" if network_of(document).rtt_ms else "outage / baseline"
+
+
+def delay_rows(document: Mapping[str, Any]) -> list[tuple[str, str, str]]:
+    """Return table rows for an outage's unavoidable parts, RTT and BFD detection; none on a path without delay."""
+    network = network_of(document)
+    if not network.rtt_ms or document["floor_ms"] is None:
+        return []
+    return [
+        ("RTT", f"{network.rtt_ms} ms", str(network)),
+        ("BFD", milliseconds(network.bfd_ms(document["floor_ms"])), "the baseline minus the one-way delay"),
+    ]
+
+
 def family_rows(probe: Mapping[str, Any]) -> list[tuple[str, str, str]]:
-    """The outage over each IP version, where both were asked."""
+    """Return table rows with the outage per IP version, for a dual-stack run."""
     return [
         (f"outage, IPv{version}", f"{own['outage_ms']:.0f} ms", f"{own['lost']} lost, {own['late']} late")
         for version, own in probe.get("families", {}).items()
@@ -109,12 +137,12 @@ def family_rows(probe: Mapping[str, Any]) -> list[tuple[str, str, str]]:
 
 
 def milliseconds(value: float | None) -> str:
-    """A time, or that it is unknown."""
+    """Format a duration, or "unknown" for None."""
     return "unknown" if value is None else f"{value:.1f} ms"
 
 
 def check_table(checks: Sequence[Mapping[str, Any]]) -> Table:
-    """The checks for people."""
+    """Render check results as a table."""
     table = Table(title="checks", title_justify="left")
     table.add_column("")
     table.add_column("check")
@@ -126,18 +154,18 @@ def check_table(checks: Sequence[Mapping[str, Any]]) -> Table:
 
 
 def scenario_tables(document: Mapping[str, Any]) -> Group:
-    """The record of a scenario for people."""
+    """Render a scenario's JSON result as a summary line and a table of checks."""
     probe = document["probe"]
     summary = (
         f"{document['scenario']}: {' -> '.join(document['owners'])}; {probe['lost']} of {probe['sent']} probes lost, "
-        f"longest outage {probe['outage_ms']:.0f} ms, floor {milliseconds(document['floor_ms'])}"
+        f"longest outage {probe['outage_ms']:.0f} ms, baseline {milliseconds(document['floor_ms'])}"
     )
     return Group(Text(summary), check_table(document["checks"]))
 
 
 @dataclass(frozen=True)
 class Cut:
-    """One measured power cut of a bench."""
+    """Measurements of one power cut in the failover benchmark."""
 
     floor_ms: float
     outage_ms: float
@@ -155,14 +183,25 @@ class Cut:
     flaps: int = 0
 
 
-def bench_json(cuts: Sequence[Cut], without: str | None = None, profile: str = "fast") -> dict[str, Any]:
-    """The record of a bench, schema 1; raises ValueError for no runs.
+def outage_target(cuts: Sequence[Cut], network: Conditions) -> Check:
+    """Check that the median outage is within its target: a multiple of BFD's detection time, plus one round trip."""
+    factor = TARGET_RATIO_WITH_DELAY if network.rtt_ms else TARGET_RATIO
+    outage_ms, bfd_ms = median([cut.outage_ms for cut in cuts]), network.bfd_ms(median([cut.floor_ms for cut in cuts]))
+    limit_ms = factor * bfd_ms + network.rtt_ms
+    target = f"{factor} x {bfd_ms:.1f} ms (BFD) + {network.rtt_ms} ms (RTT) = {limit_ms:.1f} ms"
+    return Check("median outage", outage_ms <= limit_ms, f"{outage_ms:.0f} ms, target at most {target}")
 
-    `profile`: the manifests' word for how soon a dead gateway is noticed; `without`: the part that was missing at each
-    cut; `plan_executed`: how often each run's record says that the edge moved the pool by itself; `adopted_s`: from the
-    missing part's start to the settled record; `flaps`: sessions lost with the gateway that nothing was done to.
+
+def bench_json(
+    cuts: Sequence[Cut], without: str | None = None, profile: str = "fast", network: Conditions = IDEAL
+) -> dict[str, Any]:
+    """Return the failover benchmark's JSON result; raises ValueError if there are no runs.
+
+    `profile`: the BFD timer preset. `without`: the control-plane component that was down at each cut. In the result,
+    `plan_executed`: failovers that the edge executed itself. `adopted_s`: time from that component's restart until the
+    pool was reported healthy on its new owner. `flaps`: BGP sessions lost with the healthy gateway.
     """
-    ratios = [cut.outage_ms / cut.floor_ms for cut in cuts]
+    ratios = [network.ratio(cut.outage_ms, cut.floor_ms) for cut in cuts]
     return {
         "schema": SCHEMA,
         "bench": "failover",
@@ -190,25 +229,28 @@ def bench_json(cuts: Sequence[Cut], without: str | None = None, profile: str = "
         "flaps": [cut.flaps for cut in cuts],
         "adopted_s": [None if cut.adopted_s is None else round(cut.adopted_s, 3) for cut in cuts],
         "phases_ms": [dict(cut.phases_ms) for cut in cuts],
+        "network": asdict(network),
+        "bfd_ms": [round(network.bfd_ms(cut.floor_ms), 3) for cut in cuts],
+        "checks": [asdict(outage_target(cuts, network))],
     }
 
 
 def bench_table(document: Mapping[str, Any]) -> Table:
-    """The record of a bench for people."""
+    """Render the failover benchmark's JSON result as a table."""
     missing = f" without {document['without']}" if document["without"] else ""
     title = f"failover{missing}, profile {document['profile']}, {document['runs']} power cuts"
     named = {
-        "floor (ms)": "floor_ms",
+        "baseline (ms)": "floor_ms",
         "outage (ms)": "outage_ms",
-        "outage / floor": "ratio",
+        ratio_name(document): "ratio",
         "late": "late",
         "sender's pause (ms)": "sched_gap_ms",
         "old owner ready again (s)": "return_s",
         "lost on its return": "return_lost",
         "transitions on its return": "return_transitions",
-        "lost in the drain back": "drain_lost",
+        "lost in the move back": "drain_lost",
         "moves by the edge itself": "plan_executed",
-        "sessions lost without a cause": "flaps",
+        "BGP flaps of the healthy gateway": "flaps",
         "adopted after (s)": "adopted_s",
     }
     rows = {name: [value for value in document[key] if value is not None] for name, key in named.items()}

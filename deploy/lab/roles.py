@@ -1,4 +1,4 @@
-"""Machines named by what they are at this moment: who owns the pool, who stands by, who leads."""
+"""Resolves a role, such as `active` or `leader`, to the host that currently has it."""
 
 import json
 
@@ -11,7 +11,7 @@ ROLES = ("active", "standby", "leader", "etcd-leader")
 
 
 def resolve(lab: Lab, name: str) -> str:
-    """The machine that has the role now; any other name is answered as it is. Raises RefusedByState when none has."""
+    """Return the host that has the role, or `name` if it is not a role. Raises RefusedByState if the role is vacant."""
     if name == "active":
         return named(name, observe.pool(lab)["owner"])
     if name == "standby":
@@ -22,24 +22,24 @@ def resolve(lab: Lab, name: str) -> str:
 
 
 def named(role: str, machine: object) -> str:
-    """The machine, or RefusedByState when the role is nobody's."""
+    """Return `machine`, the host found for a role such as "leader", as a string; raises RefusedByState if none was."""
     if not machine:
-        raise RefusedByState(f"no machine is the {role} now: `bgplb status` tells why")
+        raise RefusedByState(f"no host currently has the role {role}: see `bgplb status`")
     return str(machine)
 
 
 def leader(lab: Lab) -> str:
-    """The leading orchestrator, as a replica sees it."""
+    """Return the name of the leading orchestrator, as reported by the first orchestrator that answers."""
     found = observe.replica(lab, {"cmd": "status"})["leader"]
     return named("leader", found and found["name"])
 
 
 def etcd_leader(lab: Lab) -> str:
-    """The etcd member that leads, as most members see it; asked from inside the management network."""
+    """The etcd member that reports itself as leader; raises Unreachable if none does."""
     text = etcdctl(lab, "endpoint", "status", "-w", "json")
     names = {endpoint: name for name, endpoint in lab.topology.store.items()}
     for member in json.loads(text):
         status = member["Status"]
         if status["header"]["member_id"] == status["leader"]:
             return names[member["Endpoint"]]
-    raise Unreachable("no etcd member leads: wait for the election, or heal what keeps them apart")
+    raise Unreachable("etcd has no leader: wait for the election, or heal the partition")

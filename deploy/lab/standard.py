@@ -1,4 +1,4 @@
-"""The standard lab: gateways behind NAT boxes, and one edge or two, made from options.
+"""Builds the standard topology: one or two edges, and gateways behind NAT boxes.
 
 ```
 client - transit (another AS) - edge-1 - nat-a - gw-a - cluster LAN - worker-1 (the pod)
@@ -6,17 +6,18 @@ client - transit (another AS) - edge-1 - nat-a - gw-a - cluster LAN - worker-1 (
 management network: etcd-1..3, orch-1..3, edge-1, gw-a, gw-b
 ```
 
-With two edges there is edge-2 as well, between the same transit and the same NAT boxes, on wires of its own. Both
-announce the aggregate, and edge-2 the upper half of the pool besides: what goes there comes in by edge-2 as long as
-that lives, everything else by edge-1. A third gateway, gw-c, has the same wires as the other two.
+The optional edge-2 has its own links to the same transit router and NAT boxes. Both edges announce the aggregate.
+edge-2 also announces the pool's upper half and so receives that traffic while it is up; the rest enters through
+edge-1. The optional third gateway, gw-c, is connected like the other two.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from bgplb_lab import addresses, cluster, configs
+from bgplb_lab import addresses, cluster, configs, uplinks
 from bgplb_lab.addresses import ETCD, NAT_BOXES, OUTSIDE_IPV6, SITES, TCP_PORT, UDP_PORT, Site
+from bgplb_lab.conditions import IDEAL, Conditions
 from bgplb_lab.topology import (
     FABRIC,
     LAN,
@@ -37,23 +38,23 @@ from bgplb_lab.topology import (
 
 
 class Family(StrEnum):
-    """IP versions, of probes or of what tunnels travel over."""
+    """IP versions of the probes or of the tunnel underlay."""
 
     IPV4 = "4"
     IPV6 = "6"
     BOTH = "both"
 
     def services(self, edges: int = 1) -> dict[str, str]:
-        """The service's addresses by IP version; with two edges also those that lead through the second one."""
+        """Return the service addresses to probe, by IP version. With two edges, add those that enter via edge-2."""
         every = {"4": addresses.SERVICE, "6": addresses.SERVICE_IPV6}
         second = {"4": addresses.SECOND_SERVICE, "6": addresses.SECOND_SERVICE_IPV6}
-        asked = {version: address for version, address in every.items() if self in (Family.BOTH, version)}
-        return asked if edges == 1 else asked | {f"{v} by {SITES[1].name}": second[v] for v in asked}
+        selected = {version: address for version, address in every.items() if self in (Family.BOTH, version)}
+        return selected if edges == 1 else selected | {f"{v} by {SITES[1].name}": second[v] for v in selected}
 
 
 @dataclass(frozen=True)
 class Options:
-    """What labs of this kind differ in. `family`: what probes ask over; `outside`: what tunnels travel over."""
+    """Options of the standard lab. `family`: IP versions of the probes. `outside`: IP version of the underlay."""
 
     edges: int = 1
     auth: Auth = Auth.NONE
@@ -62,6 +63,8 @@ class Options:
     profile: Profile = Profile.FAST
     kubernetes: bool = False
     gateways: int = 2
+    network: Conditions = IDEAL
+    health_check: bool = False
 
 
 PLAIN = Options()
@@ -77,15 +80,15 @@ ROUTER = QUIET | {"net.ipv4.ip_forward": "1", "net.ipv6.conf.all.forwarding": "1
 
 OPERATOR_BIRD = Service("operator-bird", ("bird", "-f", "-c", "/etc/bird/bird.conf", "-s", OPERATOR_BIRD_SOCKET))
 FIRST = -15
-"""Nice value of what must not wait for a processor when a gateway dies: our BIRD, the agents and their tunnels."""
+"""Nice value of the processes on the failover path: bgplb's BIRD, the agents and their tunnels."""
 MEASURING = -10
-"""Nice value of what answers the probes, as of what sends them: a late answer would be taken for a late network."""
+"""Nice value of the echo server, equal to the prober's: scheduling delay would look like network delay."""
 OUR_BIRD = Service(
     "bird", ("bird", "-f", "-c", f"{OUR_BIRD_FOLDER}/bird.conf", "-s", OUR_BIRD_SOCKET), daemon_of_ours=True, nice=FIRST
 )
 
 OUTER_PORTS = "out*"
-"""What a NAT box calls its ports on the edges' side, one for each."""
+"""Name pattern of a NAT box's edge-facing interfaces, one per edge."""
 
 MASQUERADE = f"""\
 table ip nat {{
@@ -95,7 +98,7 @@ table ip nat {{
   }}
 }}
 """
-"""What a home router or a carrier's NAT box does."""
+"""Source NAT as on a home router or carrier-grade NAT."""
 
 SERVICE_NFT = f"""\
 table ip service {{
@@ -126,17 +129,17 @@ table ip6 service {{
 
 
 def agent(name: str, programs: Programs) -> Service:
-    """An agent of ours."""
+    """Return the service definition of a bgplb agent."""
     return Service(name, (programs.bgplb, name), daemon_of_ours=True, nice=FIRST)
 
 
 def management(address: str) -> Port:
-    """The management interface of a machine."""
+    """Return a host's management interface."""
     return Port("mgmt0", MANAGEMENT, (f"{address}/24",))
 
 
 def gateway(letter: str, auth: Auth, programs: Programs) -> Machine:
-    """A gateway behind its own NAT box, with the service's DNAT as kube-proxy would write it."""
+    """Return a gateway behind its own NAT box, with the service's DNAT as kube-proxy would write it."""
     name, network = f"gw-{letter}", NAT_BOXES[letter]
     host, outside = addresses.GATEWAYS[name].rpartition(".")[2], OUTSIDE_IPV6.format(network)
     under = (f"10.0.{network}.{host}/24", f"{outside}::{host}/64")
@@ -162,9 +165,9 @@ def gateway(letter: str, auth: Auth, programs: Programs) -> Machine:
 
 
 def nat_box(letter: str, sites: Sequence[Site]) -> Machine:
-    """A NAT box between the edges and a gateway; it forgets nothing but its mappings' time-outs. IPv6 it only routes.
+    """Return a NAT box between the edges and one gateway. It masquerades IPv4 and routes IPv6.
 
-    By default all goes to the first edge.
+    Its default route points to the first edge.
     """
     network = NAT_BOXES[letter]
     outer, routes = [], []
@@ -180,20 +183,20 @@ def nat_box(letter: str, sites: Sequence[Site]) -> Machine:
 
 
 def etcd_tls(auth: Auth) -> tuple[str, ...]:
-    """etcd's arguments for TLS. It asks every client for a certificate once it has an authority for them."""
+    """etcd's TLS arguments. The client CA is set only for certificate auth, as etcd then requires certificates."""
     if auth is Auth.NONE:
         return ()
     own = ("/etc/bgplb/member.pem", "/etc/bgplb/member.key")
-    asking = ("--trusted-ca-file", "/etc/bgplb/ca.pem", "--client-cert-auth") if auth is Auth.CERTIFICATE else ()
+    client_auth = ("--trusted-ca-file", "/etc/bgplb/ca.pem", "--client-cert-auth") if auth is Auth.CERTIFICATE else ()
     return (
-        *("--cert-file", own[0], "--key-file", own[1], *asking),
+        *("--cert-file", own[0], "--key-file", own[1], *client_auth),
         *("--peer-cert-file", own[0], "--peer-key-file", own[1]),
         *("--peer-trusted-ca-file", "/etc/bgplb/ca.pem", "--peer-client-cert-auth"),
     )
 
 
 def etcd_member(name: str, auth: Auth) -> Machine:
-    """One of three members; its data is on the lab's disk and etcd's fsync is left on."""
+    """Define a lab host that runs one of three etcd members. Its data is on the lab's disk, with fsync enabled."""
     peers = {member: auth.url(address, 2380) for member, address in ETCD.items()}
     client = auth.url(ETCD[name], 2379)
     cluster = ",".join(f"{member}={peer}" for member, peer in peers.items())
@@ -209,14 +212,14 @@ def etcd_member(name: str, auth: Auth) -> Machine:
 
 
 def orchestrator(name: str, auth: Auth, programs: Programs) -> Machine:
-    """One replica of the orchestrator."""
+    """Define a lab host that runs one orchestrator replica."""
     service = Service("orchestrator", (programs.bgplb, "orchestrator"), daemon_of_ours=True, nice=-5)
     ports = (management(addresses.ORCHESTRATORS[name]),)
     return Machine(name, Role.ORCHESTRATOR, ports, (), QUIET, (service,), files=configs.orchestrator(name, auth))
 
 
 def edge(site: Site, nat_boxes: Mapping[str, int], auth: Auth, programs: Programs) -> Machine:
-    """An edge: the operator's own BIRD with the transit session, and ours beside it."""
+    """Return an edge host: the operator's BIRD for the transit session, bgplb's BIRD and the edge agent."""
     wires = tuple(
         Port(
             f"nat-{letter}0",
@@ -234,7 +237,11 @@ def edge(site: Site, nat_boxes: Mapping[str, int], auth: Auth, programs: Program
             Port("up0", f"transit-{site.tag}", (f"{site.address}/30", f"{site.address_ipv6}/64")),
             management(site.management),
         ),
-        tuple(f"{OUTSIDE_IPV6.format(n)}::/64 via {site.underlay_ipv6.format(n)}::2" for n in nat_boxes.values()),
+        (
+            *(f"{OUTSIDE_IPV6.format(n)}::/64 via {site.underlay_ipv6.format(n)}::2" for n in nat_boxes.values()),
+            # Debian 13's wireguard-go replies from the route's source address; NAT passes only the endpoint address.
+            *(f"{site.underlay[letter][1]}/32 dev nat-{letter}0 src {site.address}" for letter in nat_boxes),
+        ),
         ROUTER,
         (OPERATOR_BIRD, OUR_BIRD, agent("edge-agent", programs)),
         files=configs.edge(site, auth),
@@ -243,7 +250,7 @@ def edge(site: Site, nat_boxes: Mapping[str, int], auth: Auth, programs: Program
 
 
 def transit(sites: Sequence[Site]) -> Machine:
-    """The other AS: the client's provider, with a wire to each edge."""
+    """Return the transit router: a separate AS that connects the client to each edge."""
     wires = (
         Port(f"edge{number}", f"transit-{site.tag}", (f"{site.transit}/30", f"{site.transit_ipv6}/64"))
         for number, site in enumerate(sites)
@@ -254,7 +261,7 @@ def transit(sites: Sequence[Site]) -> Machine:
 
 
 def worker(programs: Programs) -> Machine:
-    """The machine with the pod that answers for the service."""
+    """Return the worker host, which runs the service's echo servers."""
     pod = (addresses.POD, addresses.POD_IPV6)
     return Machine(
         "worker-1",
@@ -271,7 +278,7 @@ def worker(programs: Programs) -> Machine:
 
 
 def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Topology:
-    """The whole lab."""
+    """Build the standard topology for these options."""
     auth, sites = options.auth, SITES[: options.edges]
     nat_boxes = dict(list(NAT_BOXES.items())[: options.gateways])
     gateways = [gateway(letter, auth, programs) for letter in nat_boxes]
@@ -298,7 +305,11 @@ def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Top
         auth,
         options.profile,
         manifests=configs.manifests(
-            sites, [gateway.name for gateway in gateways], options.outside is Family.IPV6, options.profile.value
+            sites,
+            [gateway.name for gateway in gateways],
+            options.outside is Family.IPV6,
+            options.profile.value,
+            options.health_check,
         ),
         services=options.family.services(options.edges),
         pool=addresses.POOL,
@@ -306,4 +317,4 @@ def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Top
         unmanaged=addresses.FLOOR_PREFIX,
         probed={gateway.name: addresses.PROBED[gateway.name] for gateway in gateways},
     )
-    return cluster.joined(found) if options.kubernetes else found
+    return uplinks.apply(cluster.joined(found) if options.kubernetes else found, options.network, programs)

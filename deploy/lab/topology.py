@@ -1,7 +1,7 @@
-"""What a lab consists of, as one value: machines with their wires, addresses, files and services, and what is watched.
+"""The declarative description of a lab: hosts with their links, addresses, files and services, and what to probe.
 
-`standard.py` makes the one that `bgplb lab up` builds. Another lab is another value: made anew, or from that one by
-`dataclasses.replace`. Who needs to know a machine asks the value, by the machine's role.
+`standard.py` builds the topology of `bgplb lab up`. Derive variants with `dataclasses.replace`, and look hosts up by
+role instead of hard-coding their names.
 """
 
 import sys
@@ -9,12 +9,16 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from bgplb_lab.conditions import IDEAL, Conditions
+
+from dataplane.aliases import MODULES
 from fsm.types import PROFILES
+from orchestrator.cli import verify
 
 FABRIC = "fabric"
-"""The machine in which all bridges are."""
+"""The host that contains all bridges."""
 MANAGEMENT, LAN = "mgmt", "cluster-lan"
-"""Bridges that faults strike by name: the way to the store, and the one between gateways and workers."""
+"""Bridges that faults refer to by name: the management network (etcd) and the LAN of gateways and workers."""
 
 OUR_BIRD_FOLDER = "/run/bgplb/bird"
 OUR_BIRD_SOCKET = "/run/bgplb/bird.ctl"
@@ -22,7 +26,7 @@ OPERATOR_BIRD_SOCKET = "/run/bird/bird.ctl"
 
 
 class Role(StrEnum):
-    """What a machine is there for. Faults, log-ins and looks go by it."""
+    """A host's function. Faults, credentials and observers select hosts by role."""
 
     FABRIC = "fabric"
     ETCD = "etcd"
@@ -40,7 +44,7 @@ class Role(StrEnum):
 
 
 class Profile(StrEnum):
-    """How soon a dead gateway is noticed: the manifests' `failover.profile`."""
+    """BFD timer preset: the manifests' `failover.profile`."""
 
     FAST = "fast"
     LAN = "lan"
@@ -48,7 +52,7 @@ class Profile(StrEnum):
 
     @property
     def interval_ms(self) -> int:
-        """BFD's interval."""
+        """The interval between BFD control packets in this profile, in milliseconds."""
         return PROFILES[self.value].interval_ms
 
     @property
@@ -58,22 +62,23 @@ class Profile(StrEnum):
 
 
 class Auth(StrEnum):
-    """How the daemons log in to etcd; with any but NONE it speaks TLS and its access control is on."""
+    """How daemons authenticate to etcd. Any method but NONE enables TLS and access control."""
 
     NONE = "none"
     CERTIFICATE = "certificate"
-    PASSWORD = "password"  # noqa: S105 the name of a way, and no secret
+    PASSWORD = "password"  # noqa: S105 a method name, not a secret
 
     def url(self, address: str, port: int) -> str:
-        """An address of etcd with its scheme."""
+        """Return an etcd URL, with https if authentication is enabled."""
         return f"{'http' if self is Auth.NONE else 'https'}://{address}:{port}"
 
 
 @dataclass(frozen=True)
 class Port:
-    """An interface of a machine; its other end, `MACHINE.NAME`, is a port of `bridge` in the fabric.
+    """A host's interface. Its veth peer, named after the host and the interface, is a port of `bridge`.
 
-    `underlay`: tunnels run over it. `mtu`: bytes of the largest packet.
+    `underlay`: tunnels run over it. `mtu`: bytes of the largest packet. `segment`: the bridge that it is plugged into
+    instead, if an emulated uplink lies between it and `bridge`.
     """
 
     name: str
@@ -81,13 +86,14 @@ class Port:
     addresses: tuple[str, ...]
     underlay: bool = False
     mtu: int = 1500
+    segment: str = ""
 
 
 @dataclass(frozen=True)
 class Service:
-    """A program that the machine's first process keeps running; None as restart delay: it runs once.
+    """A program supervised by the host's init. With `restart_after_s` None it runs once.
 
-    `nice` is the scheduling weight that its unit would ask for (-20 first, 19 last), passed on to what it starts.
+    `nice` corresponds to Nice= in its systemd unit and is inherited by its children.
     """
 
     name: str
@@ -98,16 +104,16 @@ class Service:
 
     @property
     def command(self) -> tuple[str, ...]:
-        """The argument list with its nice value; `nice` replaces itself by the program, so the process is the same."""
+        """The command line with its nice value applied. `nice` execs the program, so the PID stays the same."""
         return self.argv if self.nice == 0 else ("nice", "-n", str(self.nice), *self.argv)
 
 
 @dataclass(frozen=True)
 class Machine:
-    """One machine. `ports` are in the order in which a power cut takes them: underlay first.
+    """A lab host. A power cut takes `ports` down in order, so the underlay comes first.
 
-    `files`: what an operator wrote below /etc, by relative path, without secrets. `endpoints`: the addresses that
-    gateways call an edge at.
+    `files`: configuration in /etc by relative path, without secrets. `endpoints`: an edge's WireGuard endpoint
+    addresses.
     """
 
     name: str
@@ -123,19 +129,18 @@ class Machine:
 
     @property
     def management(self) -> str:
-        """Its address on the management network; StopIteration for a machine that is not on it."""
+        """The host's management address; raises StopIteration if it has none."""
         return next(port.addresses[0].split("/")[0] for port in self.ports if port.bridge == MANAGEMENT)
 
 
 @dataclass(frozen=True)
 class Topology:
-    """A whole lab. `machines` are in the order in which they start; the fabric and etcd first.
+    """A complete lab. `machines` are in start order, with the bridges' namespace and etcd first.
 
-    `manifests`: the intent, which all orchestrators share, by file name. `services`: the addresses that probes ask, by
-    the way that leads there. `pool`, with its `prefixes`, is the one that is watched. `unmanaged`: a prefix that a
-    gateway announces besides, whose loss at the edge tells what BIRD and BFD alone need. `probed`: what each gateway
-    announces as long as its session lives. `pinned`: programs that the system has no package of, see
-    `deploy/setup/pinned.py`.
+    `manifests`: files shared by all orchestrators. `services`: probe targets, keyed by IP version and edge. `pool`,
+    `prefixes`: the pool under test. `unmanaged`: a prefix outside bgplb's control, whose withdrawal at the edge shows
+    BFD's detection time. `probed`: the prefix that each gateway announces while its BGP session is up. `pinned`:
+    programs needed from `deploy/setup/pinned.py`. `taps`: the link emulators' tap devices, each with its bridge.
     """
 
     machines: dict[str, Machine]
@@ -148,9 +153,11 @@ class Topology:
     unmanaged: str = ""
     probed: dict[str, str] = field(default_factory=dict)
     pinned: tuple[str, ...] = ()
+    network: Conditions = IDEAL
+    taps: dict[str, str] = field(default_factory=dict)
 
     def having(self, *roles: Role) -> tuple[str, ...]:
-        """Names of the machines of these roles, role by role."""
+        """Names of the hosts with these roles, grouped in the order of `roles`."""
         return tuple(name for role in roles for name, machine in self.machines.items() if machine.role is role)
 
     @property
@@ -165,7 +172,7 @@ class Topology:
 
     @property
     def orchestrators(self) -> tuple[str, ...]:
-        """Names of the machines with an orchestrator."""
+        """Names of the orchestrator hosts."""
         return self.having(Role.ORCHESTRATOR)
 
     @property
@@ -175,27 +182,31 @@ class Topology:
 
     @property
     def store(self) -> dict[str, str]:
-        """Where etcd's members are asked: member -> address with its scheme."""
+        """The client URL of each etcd member."""
         return {name: self.auth.url(self.machines[name].management, 2379) for name in self.members}
 
     @property
     def bridges(self) -> tuple[str, ...]:
-        """The fabric's bridges, one for each wire between machines."""
-        return tuple(dict.fromkeys(port.bridge for machine in self.machines.values() for port in machine.ports))
+        """Names of the bridges that connect the hosts, one per link."""
+        wires = (port.bridge for machine in self.machines.values() for port in machine.ports)
+        return tuple(dict.fromkeys((*wires, *self.taps.values())))
 
 
 @dataclass(frozen=True)
 class Programs:
-    """Where the lab's own programs are: the interpreter, the `bgplb` command, the folder of the lean scripts."""
+    """Paths of the Python interpreter, the `bgplb` command and the directory that contains `guest/`."""
 
     python: str
     bgplb: str
     scripts: str
 
     def script(self, name: str, *arguments: str) -> tuple[str, ...]:
-        """The argument list that runs one of the lab's standard-library-only scripts."""
-        return (self.python, "-I", "-S", f"{self.scripts}/{name}.py", *arguments)
+        """Return the argument list that runs one of the lab's standard-library-only scripts."""
+        current = MODULES.get(f"bgplb_lab.{name}", name).rpartition(".")[2]
+        in_product = current in ("echo_client", "tcp_connect")
+        folder = Path(verify.__file__).parent if in_product else f"{self.scripts}/guest"
+        return (self.python, "-I", "-S", f"{folder}/{current}.py", *arguments)
 
 
 OWN_PROGRAMS = Programs(sys.executable, str(Path(sys.executable).parent / "bgplb"), str(Path(__file__).parent))
-"""Those of the environment that this code runs in."""
+"""The program paths of the current Python environment."""

@@ -1,7 +1,7 @@
-"""The lab's own kernel: a program that has what this machine's kernel may lack, as SRv6, over this machine's files.
+"""Runs programs in a User-Mode Linux guest kernel, which has SRv6 and WireGuard and sees this machine's files.
 
-Its clock stands still while anything works, and jumps while all wait. So nothing in it is ever late, however busy this
-machine is, and times that are measured in it are those of an idle one.
+By default it runs on virtual time: the clock stops while any process runs and jumps when all sleep. Timers are
+therefore never late under load, and measured times exclude processing.
 """
 
 import os
@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from bgplb_lab import programs
@@ -18,65 +19,95 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Say
 
 KERNEL = "lab-kernel"
-"""What `deploy/setup/pinned.py` calls it."""
+"""The guest kernel's name in `deploy/setup/pinned.py`."""
 FIRST = Path(__file__).resolve().parent / "usermode.sh"
 LACKING = "SRv6 and VRF (CONFIG_IPV6_SEG6_LWTUNNEL, CONFIG_NET_VRF)"
+VIRTUAL_TIME = "time-travel=inf-cpu"
 MEMORY = "4G"
+NICE = "-15"
+SHARED_MEMORY = "/dev/shm"  # noqa: S108 (the guest kernel creates its file with mkstemp)
 PATH = f"{Path(sys.executable).parent}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ENDS_WITH_US = ("setpriv", "--pdeathsig", "KILL")
-"""Even if we are killed, it does not go on alone."""
+"""Command prefix that kills the guest kernel when its parent dies."""
 
 
 def has_srv6() -> bool:
-    """Whether this machine's own kernel can do it all: a VRF is what most of those lack that lack anything."""
+    """Whether the running kernel supports the egress lab. Tests only VRF, the feature most often missing."""
     probe = ["unshare", "--net", "ip", "link", "add", "probe", "type", "vrf", "table", "1"]
     return subprocess.run(probe, capture_output=True, check=False).returncode == 0
 
 
-def run(argv: Sequence[str], results: Path, say: Say, within_s: float) -> int:
-    """Run a program in it to its end, telling what it says, and answer its exit code.
+def clock() -> str:
+    """Return "virtual time" if this kernel's clock pauses while code runs (User-Mode Linux), otherwise "wall clock"."""
+    return "virtual time" if VIRTUAL_TIME in Path("/proc/cmdline").read_text() else "wall clock"
 
-    `results` is the one folder whose files outlive it. Raises LabError when it does not come to an end.
+
+def run(argv: Sequence[str], results: Path, say: Say, within_s: float, real_time: bool = False) -> int:
+    """Run a program in the guest kernel, forward its output to `say`, and return its exit code.
+
+    Only files in `results` persist. Raises LabError on a timeout or if the kernel exits early.
     """
     kernel = programs.find((KERNEL,), say)[KERNEL]
     results.mkdir(parents=True, exist_ok=True)
     (results / "job").write_text(f"exec {shlex.join(argv)}\n")
-    said, code = results / "said", results / "code"
-    for left in (said, code):
-        left.unlink(missing_ok=True)
+    output, code = results / "said", results / "code"
+    for stale in (output, code):
+        stale.unlink(missing_ok=True)
     options = [f"mem={MEMORY}", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro", "quiet"]
-    options += ["con=null", "con0=null,fd:1", "time-travel=inf-cpu", f"init={FIRST}"]
+    options += ["con=null", "con0=null,fd:1", *(() if real_time else (VIRTUAL_TIME,)), f"init={FIRST}"]
     options += [f"BGPLB_RESULTS={results}", f"BGPLB_FOLDER={Path.cwd()}", f"BGPLB_PATH={PATH}"]
-    began, told = time.monotonic(), 0
+    scheduling = _own_cpu() if real_time else ()
+    began, offset = time.monotonic(), 0
     with tempfile.TemporaryDirectory(prefix="bgplb-kernel-") as folder, (results / "console").open("wb") as console:
-        environment = {**os.environ, "TMPDIR": folder, "HOME": folder}
+        environment = {**os.environ, "TMPDIR": _memory_folder(folder) if real_time else folder, "HOME": folder}
         process = subprocess.Popen(
-            [*ENDS_WITH_US, str(kernel), *options], cwd=folder, env=environment, start_new_session=True,
+            [*ENDS_WITH_US, *scheduling, str(kernel), *options], cwd=folder, env=environment, start_new_session=True,
             stdin=subprocess.DEVNULL, stdout=console, stderr=console,
         )  # fmt: skip
         try:
+            if real_time:
+                with suppress(OSError):  # with autogroups, a nice value counts only within its session (sched(7))
+                    Path(f"/proc/{process.pid}/autogroup").write_text(NICE)
             while process.poll() is None:
-                told = _tell(said, told, say)
+                offset = _print_new_lines(output, offset, say)
                 if time.monotonic() - began > within_s:
-                    raise LabError(f"the lab's kernel was not done after {within_s:.0f} s; see {said}")
+                    raise LabError(f"the guest kernel timed out after {within_s:.0f} s; see {output}")
                 time.sleep(0.2)
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, 9)
                 process.wait()
-        _tell(said, told, say)
+        _print_new_lines(output, offset, say)
     if not code.exists():
         last = (results / "console").read_text(errors="replace").strip().splitlines()[-1:]
-        raise LabError(f"the lab's kernel ended before its program did: {last}")
+        raise LabError(f"the guest kernel exited before its program finished: {last}")
     return int(code.read_text())
 
 
-def _tell(said: Path, told: int, say: Say) -> int:
-    """Say the lines that are new; how many bytes are told then."""
-    if not said.exists():
-        return told
-    text = said.read_bytes()[told:]
-    whole = text[: text.rfind(b"\n") + 1]
-    for line in whole.decode(errors="replace").splitlines():
+def _memory_folder(fallback: str) -> str:
+    """Return /dev/shm if it can hold the file behind the guest's memory. On a disk, writeback would stall the guest."""
+    with suppress(OSError):
+        found = os.statvfs(SHARED_MEMORY)
+        if not found.f_flag & os.ST_NOEXEC and found.f_bavail * found.f_frsize >= int(MEMORY.removesuffix("G")) << 30:
+            return SHARED_MEMORY
+    return fallback
+
+
+def _own_cpu() -> tuple[str, ...]:
+    """Return a command prefix that runs the guest kernel on one CPU, ahead of other work.
+
+    Each guest system call switches between two host processes. Waking the other one on another CPU, or behind other
+    work, takes so long that the guest's daemons miss their deadlines.
+    """
+    return "taskset", "--cpu-list", str(max(os.sched_getaffinity(0))), "nice", "-n", NICE
+
+
+def _print_new_lines(output: Path, offset: int, say: Say) -> int:
+    """Print the complete lines after byte `offset`, and return the new offset."""
+    if not output.exists():
+        return offset
+    text = output.read_bytes()[offset:]
+    complete = text[: text.rfind(b"\n") + 1]
+    for line in complete.decode(errors="replace").splitlines():
         say(line)
-    return told + len(whole)
+    return offset + len(complete)

@@ -1,8 +1,7 @@
 #!/bin/sh
-# The first process of the lab's own kernel: gives it this machine's files, writable in memory only, runs the program,
-# and switches off.
+# Init of the guest kernel: mounts the host's files under an in-memory overlay, runs the job and powers off.
 #
-#   BGPLB_RESULTS: the one folder that outlives it. BGPLB_FOLDER: where the program starts. BGPLB_JOB: the program's file.
+# BGPLB_RESULTS: the only persistent directory; holds the script `job`. BGPLB_FOLDER: the job's working directory.
 export PATH="$BGPLB_PATH" HOME=/root LC_ALL=C.UTF-8
 mount -t proc proc /proc
 mount -t sysfs sys /sys
@@ -25,6 +24,11 @@ mount -t tmpfs shm /dev/shm
 ln -sfn /proc/self/fd /dev/fd
 for each in 0:stdin 1:stdout 2:stderr; do ln -sfn "/proc/self/fd/${each%:*}" "/dev/${each#*:}"; done
 ip link set lo up
+# While wireguard-go closes a socket, one thread spins on recvmsg until another has run. On virtual time nothing preempts
+# the first, so now and then the whole kernel would hang. Make it fail at once instead: this kernel has WireGuard.
+printf '#!/bin/sh\necho "wireguard-go cannot run in this kernel" >&2\nexit 1\n' >/run/no-wireguard-go
+chmod +x /run/no-wireguard-go
+mount --bind /run/no-wireguard-go "$(command -v wireguard-go)"
 cd "$BGPLB_FOLDER" || exit 1
 sh "$BGPLB_RESULTS/job" >"$BGPLB_RESULTS/said" 2>&1 </dev/null
 echo $? >"$BGPLB_RESULTS/code"

@@ -1,4 +1,4 @@
-# Alerts for Prometheus on the metrics of bgplb. docs/monitoring.md explains what to do about each.
+# Alerts for Prometheus on the metrics of bgplb. docs/operations.md explains what to do about each.
 #
 # They expect a job for each kind of daemon: bgplb-orchestrator, bgplb-edge and bgplb-node.
 # severity: page needs action now, ticket can wait until morning, info needs none.
@@ -6,17 +6,38 @@ groups:
   - name: bgplb
     rules:
       - alert: BgplbOutage
-        # Asks the edge alone, so that it also covers held pools and a dead etcd.
-        expr: bgplb_edge_pool_owner == 1 and on (instance, gateway) (bgplb_probe{word="failing"} == 1)
+        # Uses only the edge's metrics, so that it also covers held pools and a dead etcd.
+        expr: >-
+          bgplb_edge_pool_owner == 1 and on (instance, gateway) (bgplb_probe{word="failing"} == 1)
+          unless on (instance, pool) (bgplb_edge_pool_reachable == 1)
         for: 2s
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.pool }} has no service: its traffic goes to {{ $labels.gateway }}, which does not answer"
+      - alert: BgplbPoolUnserved
+        expr: max by (pool, type) (bgplb_pool_condition{type=~"EdgeDown|PathBlocked|ServiceDown|FamilyDown"}) == 1
+        for: 5s
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.pool }} has an owner, but clients are not served: {{ $labels.type }}"
+      - alert: BgplbNoEdge
+        # Needs neither an orchestrator nor etcd: they may have died with the edge.
+        expr: max(up{job="bgplb-edge"}) == 0
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "No edge agent is reachable: the edges are down, or nothing can fail over"
+      - alert: BgplbServiceDegraded
+        expr: max by (pool) (bgplb_pool_condition{type="ServiceDegraded"}) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The health check of {{ $labels.pool }} does not pass on every gateway"
       - alert: BgplbStranded
         expr: max by (pool) (bgplb_pool_state{state="Stranded"}) == 1
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.pool }} has no service: no gateway takes it"
+          summary: "{{ $labels.pool }} has no service: no gateway is available"
       - alert: BgplbStoreRefused
         expr: bgplb_store_refused == 1
         labels: {severity: page}
@@ -27,7 +48,7 @@ groups:
         for: 15s
         labels: {severity: ticket}
         annotations:
-          summary: "No orchestrator leads: only prepared failovers work"
+          summary: "No leader: edges can fail over only by their armed plans"
       - alert: BgplbNoStandby
         expr: max by (pool) (bgplb_pool_condition{type="NoStandby"}) == 1
         for: 1m
@@ -41,7 +62,7 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} could not fail over {{ $labels.pool }} by itself"
+          summary: "{{ $labels.instance }} has no failover plan armed for {{ $labels.pool }}"
       - alert: BgplbHeldForLong
         expr: max by (pool) (bgplb_pool_state{state="Held"}) == 1
         for: 4h
@@ -53,7 +74,7 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.pool }} moved several times within a minute: further moves wait"
+          summary: "{{ $labels.pool }} moved several times within a minute: further moves are damped"
       - alert: BgplbDaemonSilent
         expr: up{job=~"bgplb-.+"} == 0
         for: 30s
@@ -90,12 +111,31 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Large packets from {{ $labels.instance }} to {{ $labels.gateway }} are lost, small ones arrive"
+      - alert: BgplbFlowsUnprotected
+        expr: max by (pool) (bgplb_pool_condition{type="FlowsUnprotected"}) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A move of {{ $labels.pool }} would break its connections: conntrack sync is impaired"
+      - alert: BgplbSyncPeerBehind
+        # Needs neither an orchestrator nor etcd.
+        expr: max without (state) (bgplb_conntrack_peer_state{state!="ok"}) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Conntrack sync between {{ $labels.instance }} and {{ $labels.peer }} is down or lagging"
+      - alert: BgplbSyncUnencrypted
+        expr: bgplb_conntrack_peer_encrypted == 0
+        for: 4h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} accepts unauthenticated conntrack sync until {{ $labels.peer }} is upgraded"
       - alert: BgplbPortsRunOut
         expr: bgplb_egress_ports_used > 0.8 * 64512
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "A public address of tenants runs out of ports on {{ $labels.instance }}"
+          summary: "An egress address is running out of SNAT ports on {{ $labels.instance }}"
       - alert: BgplbFailedOver
         expr: increase(bgplb_plans_executed_total[2m]) > 0
         labels: {severity: info}

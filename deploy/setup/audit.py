@@ -1,12 +1,12 @@
-"""Known vulnerabilities of the packages that `make setup` installs, by pip-audit.
+"""Check the locked Python packages for known vulnerabilities with pip-audit.
 
     python deploy/setup/audit.py [OPTION OF PIP-AUDIT...]
 
-It asks for each package of requirements.lock at its exact version. A machine that reaches no source of such data is no
-reason to fail: then it says that nothing was checked, and why. Options are passed on, for a source of one's own:
+Each package in requirements.lock is looked up at its exact version. If no vulnerability database is reachable, the
+script reports that nothing was checked and succeeds. Options are passed to pip-audit, for example for another database:
 `--vulnerability-service osv --osv-url URL`.
 
-Exit codes: 0 none is known, or nobody could be asked; 1 a package has one.
+Exit codes: 0 no known vulnerability, or no database reachable; 1 a package is vulnerable.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ ROOT = Path(__file__).resolve().parents[2]
 LOCK = ROOT / "requirements.lock"
 LIMIT_S = 60
 NAMED = 5
-"""How many packages that could not be checked are named."""
+"""Maximum number of unchecked packages to list by name."""
 
 
 def ask(lock: Path, options: list[str]) -> tuple[dict[str, Any] | None, str]:
-    """pip-audit's answer; without one None, and why."""
+    """Run pip-audit and return (report, ""), or (None, reason) if it produced none."""
     command = [
         *(sys.executable, "-m", "pip_audit", "--requirement", str(lock), "--no-deps", "--disable-pip"),
         *("--progress-spinner", "off", "--format", "json", "--timeout", "10", *options),
@@ -37,13 +37,13 @@ def ask(lock: Path, options: list[str]) -> tuple[dict[str, Any] | None, str]:
     try:
         document = json.loads(done.stdout)
     except ValueError:
-        lines = done.stderr.strip().splitlines() or [f"pip-audit ended with {done.returncode}"]
+        lines = done.stderr.strip().splitlines() or [f"pip-audit exited with {done.returncode}"]
         return None, lines[-1]
     return document, ""
 
 
 def vulnerable(packages: list[dict[str, Any]]) -> list[str]:
-    """A line for each known vulnerability: package, version, names, and the versions without it."""
+    """One line per vulnerability: package, version, identifiers and fixed versions."""
     lines = []
     for package in packages:
         for found in package.get("vulns", []):
@@ -54,23 +54,23 @@ def vulnerable(packages: list[dict[str, Any]]) -> list[str]:
 
 
 def main(options: list[str], lock: Path = LOCK) -> int:
-    """Ask and say what came of it."""
+    """Run the audit, print the findings and return the exit code."""
     document, why = ask(lock, options)
     if document is None:
-        print(f"audit: not checked: no source of vulnerabilities is reachable ({why})")
+        print(f"audit: not checked: no vulnerability database is reachable ({why})")
         return 0
     packages = document["dependencies"]
     skipped = [package["name"] for package in packages if "skip_reason" in package]
     checked = len(packages) - len(skipped)
     if not checked:
-        print(f"audit: not checked: the source that is reachable knows none of the {len(packages)} packages")
+        print(f"audit: not checked: the database knows none of the {len(packages)} packages")
         return 0
     lines = vulnerable(packages)
     for line in lines:
         print(f"audit: {line}", file=sys.stderr)
     if skipped:
         more = f" and {len(skipped) - NAMED} more" if len(skipped) > NAMED else ""
-        print(f"audit: not known to the source, so not checked: {', '.join(skipped[:NAMED])}{more}")
+        print(f"audit: not in the database, so not checked: {', '.join(skipped[:NAMED])}{more}")
     print(f"audit: {checked} packages checked, {len(lines) or 'no'} known vulnerabilities")
     return 1 if lines else 0
 

@@ -1,4 +1,4 @@
-"""What is in a package of conda-forge, unpacked into a folder once its hash is the one that is known.
+"""Download a conda-forge package, verify its hash and unpack it.
 
 python deploy/setup/conda_package.py FILE SHA256 FOLDER
 """
@@ -18,15 +18,15 @@ CHANNEL = Channel("conda-forge")
 
 
 def main(file: str, sha256: str, folder: str) -> int:
-    """Fetch it; exit code 8, with the reason, if that can't be or it is not the one that is meant."""
+    """Fetch and unpack the package. On a failure or hash mismatch, print the reason and return 8."""
     address = f"{CHANNEL.base_url.rstrip('/')}/linux-64/{file}"
     try:
         with urlopen(address, timeout=60) as answer:  # noqa: S310  the channel is a constant
             package = answer.read()
-        # Looked at here: the library's own way takes a hash, and unpacks what has another (0.28).
+        # Verify it here: rattler 0.28 accepts an expected hash but unpacks the package even on a mismatch.
         found = hashlib.sha256(package).hexdigest()
         if found != sha256:
-            print(f"{file} has the SHA-256 {found}, and not {sha256}", file=sys.stderr)
+            print(f"{file} has the SHA-256 {found}, expected {sha256}", file=sys.stderr)
             return 8
         archive = Path(folder, file)
         archive.write_bytes(package)

@@ -1,7 +1,7 @@
 """The virtual environment `.venv`: exactly the packages of requirements.lock, and this repository, editable.
 
-What is installed does not depend on the day: no resolver runs, each file's hash is in the lock, and nothing is built
-from source but this repository, by a back end that is locked too.
+Installation is reproducible: no resolver runs, and the lock has every file's hash. Only this repository is built from
+source, with a build back end that is also locked.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ LOG = ROOT / "build" / "setup.log"
 LOCK = ROOT / "requirements.lock"
 FINGERPRINTED = ("requirements.lock", "pyproject.toml", "setup.py")
 NOT_LOCKED = ("bgplb", "pip")
-"""What `.venv` has in any case; a lock may name pip, and then it counts like the others."""
+"""Packages that stay in `.venv` even if the lock omits them. If it lists pip, that version is enforced."""
 
 
 def canonical(name: str) -> str:
@@ -42,12 +42,15 @@ def installed() -> dict[str, str]:
 
 
 def strangers() -> list[str]:
-    """Packages in `.venv` that the lock does not name: of an older lock, most likely."""
+    """Packages in `.venv` that are not in the lock, usually left from an older one."""
     return sorted(set(installed()) - set(locked()) - set(NOT_LOCKED))
 
 
 def fingerprint(python: Interpreter) -> dict[str, str]:
-    """What the environment depends on; a difference to the stamp in `.venv` means it must be renewed."""
+    """Return the digest of the dependency files, the Python version and the checkout path.
+
+    `.venv` must be updated if these differ from the values saved in it.
+    """
     digest = hashlib.sha256()
     for name in FINGERPRINTED:
         digest.update((ROOT / name).read_bytes())
@@ -56,30 +59,30 @@ def fingerprint(python: Interpreter) -> dict[str, str]:
 
 
 def environment_state(python: Interpreter | None) -> str:
-    """`ready`, `stale` (can be brought up to date in place) or `absent` (must be made anew)."""
-    there = installed()
-    if python is None or python.path != str(VENV / "bin" / "python") or "pip" not in there:
+    """Return `ready`, `stale` (can be updated in place) or `absent` (must be created)."""
+    present = installed()
+    if python is None or python.path != str(VENV / "bin" / "python") or "pip" not in present:
         return "absent"
     try:
         stamp = json.loads(STAMP.read_text())
     except (OSError, ValueError):
         return "stale"
-    whole = locked().items() <= there.items() and "bgplb" in there
-    return "ready" if whole and stamp == fingerprint(python) else "stale"
+    complete = locked().items() <= present.items() and "bgplb" in present
+    return "ready" if complete and stamp == fingerprint(python) else "stale"
 
 
 def build_environment(python: Interpreter, state: str) -> None:
-    """Bring `.venv` to the lock file and install this repository into it.
+    """Sync `.venv` with the lock file and install this repository into it.
 
     Raises:
-        SetupError: a package cannot be had, is not the one that was locked, or the lock is not whole.
+        SetupError: a package is unavailable or has the wrong hash, or the lock is incomplete.
     """
     if state == "absent":
-        say(f"making .venv with Python {python.version}")
-        run_logged([python.path, "-m", "venv", "--clear", str(VENV)], LOG, "cannot make .venv")
+        say(f"creating .venv with Python {python.version}")
+        run_logged([python.path, "-m", "venv", "--clear", str(VENV)], LOG, "cannot create .venv")
     STAMP.unlink(missing_ok=True)
     pip = [str(VENV / "bin" / "python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
-    say(f"installing {len(locked())} Python packages into .venv (half a minute on a quick line)")
+    say(f"installing {len(locked())} Python packages into .venv (about 30 s on a fast connection)")
     run_logged(
         # No resolver: with one, what is installed depends on what was released since the lock was made.
         [*pip, "install", "--no-deps", "--require-hashes", "-r", LOCK.name],
@@ -87,11 +90,11 @@ def build_environment(python: Interpreter, state: str) -> None:
         "cannot install the Python packages",
     )
     if strangers():
-        run_logged([*pip, "uninstall", "--yes", *strangers()], LOG, "cannot remove what the lock does not name")
+        run_logged([*pip, "uninstall", "--yes", *strangers()], LOG, "cannot remove packages that are not in the lock")
     say("installing bgplb itself into .venv (editable)")
     # The build back end is one of the locked packages: no second, unpinned download for it.
     run_logged(
         [*pip, "install", "--no-deps", "--no-build-isolation", "-e", "."], LOG, "cannot install bgplb into .venv"
     )
-    run_logged([*pip, "check"], LOG, f"{LOCK.name} is not whole (`make lock` mends it)")
+    run_logged([*pip, "check"], LOG, f"{LOCK.name} is incomplete (run `make lock`)")
     STAMP.write_text(json.dumps(fingerprint(python)))

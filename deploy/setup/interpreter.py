@@ -1,4 +1,4 @@
-"""Finding a Python that can carry the project: 3.11 or newer, able to make virtual environments."""
+"""Finds a Python 3.11 or newer that can create virtual environments."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PROBE = (
 
 
 class Interpreter(NamedTuple):
-    """A Python that was started and answered."""
+    """A Python interpreter that passed `probe`."""
 
     path: str
     version: str
@@ -42,8 +42,7 @@ class Interpreter(NamedTuple):
 
 
 def find_interpreter(venv: Path) -> Interpreter | None:
-    """The existing environment's own Python if it works, so that it is kept; else the one that runs
-    this script if it will do, else the first of the usual names that does."""
+    """Return the first usable Python: that of `venv`, the one running this script, or one of CANDIDATES."""
     for command in (str(venv / "bin" / "python"), sys.executable, *CANDIDATES):
         found = Interpreter.probe(command) if command else None
         if found is not None:

@@ -9,35 +9,38 @@ from pathlib import Path
 
 from steps import SetupError, run_logged, say
 
-# package -> what it is needed for (shown nowhere else, so kept here)
+# package -> purpose (documentation only)
 NEEDED = {
     "bird2": "BGP and BFD",
-    "conntrack": "looking at connections by hand, and flushing them in the lab",
-    "etcd-client": "looking into the store by hand",
+    "conntrack": "inspecting conntrack entries, and flushing them in the lab",
+    "etcd-client": "inspecting etcd",
     "etcd-server": "the store",
     "gpg": "signing a repository of packages",
+    "gpg-agent": "the signing key, for gpg",
     "iproute2": "ip, for bulk changes and the lab's namespaces",
-    "libfaketime": "clocks that jump in the lab",
+    "libfaketime": "the lab's clock-jump fault",
     "nftables": "marks, probe address, MSS",
-    "tcpdump": "looking at packets in the lab",
+    "tcpdump": "packet captures in the lab",
     "util-linux": "nsenter and unshare in the lab",
     "wireguard-go": "WireGuard where the kernel has none",
-    "wireguard-tools": "wg, to look at tunnels by hand",
+    "wireguard-tools": "wg, for inspecting tunnels",
 }
-# The same for the tests on a stock kernel in a virtual machine: too much for who does not run them.
+# For the tests on a stock kernel in a VM; too large to install by default.
 NEEDED_FOR_VM = {
-    "busybox-static": "the virtual machine's first programs",
-    "ipvsadm": "a service by IPVS",
+    "busybox-static": "the virtual machine's early user space",
+    "ipvsadm": "IPVS services",
     "linux-image-amd64": "the stock kernel; it is booted in the virtual machine only",
     "qemu-system-x86": "the virtual machine",
     "udev": "loading modules for devices in the virtual machine",
 }
-# And for the tests of the image in containers.
+# For the container tests.
 NEEDED_FOR_CONTAINERS = {"docker.io": "an engine that the tests start for themselves"}
-# And to measure others beside us: it is started in the lab's namespaces only.
-NEEDED_FOR_RIVALS = {"iputils-ping": "keepalived's look at the cluster LAN", "keepalived": "VRRP"}
-# And for the test of the live page: 100 MB that only `make test` fetches.
+# For the comparison benchmark; keepalived runs only in the lab's namespaces.
+NEEDED_FOR_RIVALS = {"iputils-ping": "keepalived's cluster LAN check", "keepalived": "VRRP"}
+# For the live page's test: 100 MB that only `make test-system` fetches.
 NEEDED_FOR_BROWSER = {"chromium-headless-shell": "the live page in a real browser"}
+# For the firewall tests; ufw is enabled only in their own namespaces.
+NEEDED_FOR_FIREWALLS = {"iptables": "the back end of ufw", "ufw": "a default-deny host firewall"}
 NEEDED_FOR_KERNEL = {
     "bc": "its build",
     "bison": "its build",
@@ -46,12 +49,14 @@ NEEDED_FOR_KERNEL = {
     "libc6-dev": "its build",
     "make": "its build",
 }
-"""And to build the lab's own kernel."""
+"""Tools for building the lab's guest kernel."""
+ALTERNATIVES = {"bird2": ("bird3",)}
+"""Packages that serve as well as a needed one, and that installing it would remove."""
 VENV_PACKAGE = "python3-venv"
 
 
 def missing_packages(need_venv: bool, more: Iterable[str]) -> list[str]:
-    """Those of the needed packages, and of `more`, that are not installed, sorted.
+    """The sorted packages of NEEDED and `more` that are not installed.
 
     Raises:
         SetupError: this is not a Debian-like system.
@@ -60,7 +65,7 @@ def missing_packages(need_venv: bool, more: Iterable[str]) -> list[str]:
     if shutil.which("dpkg-query") is None or shutil.which("apt-get") is None:
         raise SetupError("this is not Debian (no dpkg, no apt-get): install these by hand: " + " ".join(sorted(wanted)))
     wanted += [VENV_PACKAGE] if need_venv else []
-    return sorted(name for name in wanted if not is_installed(name))
+    return sorted(name for name in wanted if not any(map(is_installed, (name, *ALTERNATIVES.get(name, ())))))
 
 
 def is_installed(name: str) -> bool:
@@ -72,18 +77,18 @@ def is_installed(name: str) -> bool:
 
 
 def install_packages(names: list[str], log: Path) -> None:
-    """Install them with apt-get, without what they merely recommend.
+    """Install packages with apt-get, without their Recommends. Never removes a package.
 
     Raises:
-        SetupError: no network, no such package, or the package system is locked or broken.
+        SetupError: no network, no such package, a conflict, or the package system is locked or broken.
     """
     say("reading the package lists (apt-get update)")
-    # Old lists often still do, so a failure here is told only if the installation then fails too.
+    # Stale lists often still work, so report a failure here only if the installation fails too.
     updated = run_logged(["apt-get", "update"], log, "cannot read the package lists", tolerate_failure=True)
     say("installing " + " ".join(names))
-    hint = "" if updated else ", and the package lists could not be renewed"
+    hint = "" if updated else ", and the package lists could not be updated"
     run_logged(
-        ["apt-get", "install", "-y", "--no-install-recommends", "-o", "DPkg::Lock::Timeout=60", *names],
+        ["apt-get", "install", "-y", "--no-remove", "--no-install-recommends", "-o", "DPkg::Lock::Timeout=60", *names],
         log,
         "cannot install system packages" + hint,
     )

@@ -1,15 +1,17 @@
-"""Servers and tools of a pinned version that tests run, and that the system has no package of: made once, and kept.
+"""Download or build, and cache, the pinned servers and tools that the tests need.
 
-    python3 deploy/setup/pinned.py [--wait NAME...]
+    python3 deploy/setup/pinned.py [--no-build | --wait NAME...]
 
-It begins to make all of them in the background, so that other tests run meanwhile; with `--wait` it prints where those
-named are once they are there, or why there are none (exit code 8). They come out of packages, of conda-forge by known
-hashes and of the system, in seconds, or Go builds them from sources that the `go.sum` in their folder pins. They are
-kept in the user's cache, where no clone's `make clean` looks.
+Prepares all of them, or with `--no-build` those that only need a download. A failure is reported, and is fatal under
+CI=true (exit code 8). `--wait` prepares the named ones and prints their paths, or fails.
+
+They come from conda-forge packages (verified by hash), Debian packages, or Go sources pinned by `go.sum`. They are
+stored in the user's cache, which `make clean` leaves alone.
 """
 
 from __future__ import annotations
 
+import argparse
 import fcntl
 import hashlib
 import json
@@ -36,10 +38,10 @@ LOG = CACHE / "pinned.log"
 
 @dataclass(frozen=True)
 class Program:
-    """A program, or a file that comes with one, to be made from what its folder pins.
+    """A program or data file whose version is pinned by the files in `folder`.
 
-    `module` is what has its version there; `main` the package that Go builds, or a file's path within the module or
-    conda-forge's package.
+    `module`: its package or Go module name in those files. `main`: the Go package to build, or the file's path within
+    the module or package.
     """
 
     name: str
@@ -49,7 +51,7 @@ class Program:
 
     @property
     def pins(self) -> bytes:
-        """All that decides what comes out."""
+        """Return the contents of the files that pin the program, plus its fields. Their hash is the cache key."""
         files = sorted((HERE / self.folder).iterdir())
         return b"".join(path.read_bytes() for path in files) + repr(self).encode()
 
@@ -60,7 +62,7 @@ class Program:
 
     @property
     def path(self) -> Path:
-        """Where it is kept: another version, or another way to make it, has another place."""
+        """The path in the cache, which changes with the version and the pinned inputs."""
         return CACHE / f"{self.name}-{self.version}-{hashlib.sha256(self.pins).hexdigest()[:12]}"
 
 
@@ -78,21 +80,25 @@ PROGRAMS = {
         Program("etcd", "etcd", "go.etcd.io/etcd/server/v3"),
         Program("lab-kernel", "kernel", "linux-source"),
         Program("debian", "debian", "debian"),
+        Program("debian13", "debian-13", "debian"),
         Program("metallb-controller", "metallb", METALLB, f"{METALLB}/controller"),
         Program("metallb-manifest", "metallb", METALLB, "config/manifests/metallb-native.yaml"),
     )
 }
-"""In the order in which tests need them."""
+"""All pinned programs, in the order in which tests need them."""
+ON_DEMAND = ("debian13",)
+"""Programs that are prepared only when named, because a single make target needs them."""
+CODENAMES = {"12": "bookworm", "13": "trixie"}
 
 
 def find_go() -> str | None:
-    """The Go command, also where its own installer puts it."""
+    """Find `go` on the PATH or in its default installation directory."""
     return shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
 
 
 def build(program: Program, go: str, folder: Path) -> Path:
-    """The program as Go builds it in `folder`."""
-    # A copy: the clone may go to another commit meanwhile.
+    """Build a Go program in `folder` and return its path."""
+    # Build from a copy, since the checkout may change during the build.
     source, made = folder / "source", folder / program.name
     shutil.copytree(HERE / program.folder, source)
     # No other toolchain, no C compiler, and nothing that go.sum does not have.
@@ -104,7 +110,7 @@ def build(program: Program, go: str, folder: Path) -> Path:
 
 
 def copy(program: Program, go: str, folder: Path) -> Path:
-    """A file of the module that Go has fetched."""
+    """Download a Go module and copy one file out of it."""
     command = [go, "mod", "download", "-json", program.module]
     settings = dict(os.environ, GOTOOLCHAIN="local", GOWORK="off", GOFLAGS="-mod=readonly")
     done = subprocess.run(command, cwd=HERE / program.folder, env=settings, capture_output=True, text=True, check=False)
@@ -114,7 +120,7 @@ def copy(program: Program, go: str, folder: Path) -> Path:
 
 
 def unpack(program: Program, _go: str, folder: Path) -> Path:
-    """The program out of conda-forge's package."""
+    """Extract the program from its conda-forge package."""
     pin = next(line for line in program.pins.decode().splitlines() if line.startswith(f"{program.module} "))
     command = [str(VENV / "bin" / "python"), str(HERE / "conda_package.py"), *pin.split()[2:], str(folder)]
     run_logged(command, LOG, f"cannot fetch {program.name} {program.version}")
@@ -122,7 +128,7 @@ def unpack(program: Program, _go: str, folder: Path) -> Path:
 
 
 def take_apart(program: Program, _go: str, folder: Path) -> Path:
-    """The program out of the system's package, which is not installed: it would start a service."""
+    """Extract the program from its Debian package; installing that would start a service."""
     failure = f"cannot fetch {program.name}"
     fetch = ["env", "-C", str(folder), "apt-get", "-o", "APT::Sandbox::User=root", "download", program.module]
     if not run_logged(fetch, LOG, failure, tolerate_failure=True):
@@ -134,7 +140,7 @@ def take_apart(program: Program, _go: str, folder: Path) -> Path:
 
 
 def compile_kernel(program: Program, _go: str, folder: Path) -> Path:
-    """A Linux that runs as a program, from the system's package of its sources, with what `config` adds."""
+    """Build User-Mode Linux from Debian's kernel source, with the options in `config`."""
     if missing := missing_packages(False, (f"{program.module}-{program.version}", *NEEDED_FOR_KERNEL)):
         install_packages(missing, LOG)
     name, failure = f"{program.module}-{program.version}", f"cannot build {program.name}"
@@ -143,32 +149,41 @@ def compile_kernel(program: Program, _go: str, folder: Path) -> Path:
     make = ["make", "-C", str(tree), "ARCH=um", f"-j{os.cpu_count()}"]
     run_logged([*make, "x86_64_defconfig"], LOG, failure)
     with (tree / ".config").open("a") as config:
-        config.write((HERE / program.folder / "config").read_text())  # the last word on an option counts
+        config.write((HERE / program.folder / "config").read_text())  # the last setting of an option wins
     for target in ("olddefconfig", "linux"):
         run_logged([*make, target], LOG, failure)
     run_logged(["strip", str(tree / "linux")], LOG, failure)
     return tree / "linux"
 
 
+def debian_mirror() -> list[str]:
+    """The Debian mirror that this host's apt uses. Empty if there is none, which selects mmdebstrap's default."""
+    command = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Label: Debian"]
+    mirrors = subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
+    # A mirror list or a local directory would not exist inside the new system.
+    return [url for url in mirrors if url.startswith(("http://", "https://"))][:1]
+
+
 def bootstrap(program: Program, _go: str, folder: Path) -> Path:
-    """A folder with a Debian as its installer leaves it: a root for machines of tests."""
+    """Build a minimal Debian root file system for test hosts."""
     if missing := missing_packages(False, ("mmdebstrap",)):
         install_packages(missing, LOG)
-    there, fetched = re.findall(r"^[a-z]+ .*?(\S+)$", program.pins.decode(), re.MULTILINE)[:2]
-    # With all that is recommended too, as apt-get will ask for it; mmdebstrap's own settings leave that out.
-    fetch = "apt-get -o APT::Install-Recommends=1 install -y --download-only " + fetched.replace(",", " ")
-    options = ["--variant=minbase", f"--include={there}", "--skip=cleanup/apt"]
-    hook = f'--customize-hook=APT_CONFIG="$MMDEBSTRAP_APT_CONFIG" {fetch}'
+    included, *fetched = re.findall(r"^[a-z]+ .*?(\S+)$", program.pins.decode(), re.MULTILINE)
+    # Download Recommends too: apt-get will want them, and mmdebstrap disables them by default.
+    fetch = 'APT_CONFIG="$MMDEBSTRAP_APT_CONFIG" apt-get -o APT::Install-Recommends=1 install -y --download-only'
+    options = ["--variant=minbase", f"--include={included}", "--skip=cleanup/apt"]
+    hooks = [f"--customize-hook={fetch} {names.replace(',', ' ')}" for names in fetched]
     made = folder / program.name
-    run_logged(["mmdebstrap", *options, hook, "bookworm", str(made)], LOG, f"cannot make {program.name}")
+    command = ["mmdebstrap", *options, *hooks, CODENAMES[program.version], str(made), *debian_mirror()]
+    run_logged(command, LOG, f"cannot make {program.name}")
     return made
 
 
-def _way(program: Program) -> Callable[[Program, str, Path], Path]:
-    """How it is made."""
+def _recipe(program: Program) -> Callable[[Program, str, Path], Path]:
+    """Select the function that downloads or builds the program."""
     if program.folder == "kernel":
         return compile_kernel
-    if program.folder == "debian":
+    if program.module == "debian":
         return bootstrap
     if (HERE / program.folder / "package.txt").exists():
         return take_apart
@@ -178,29 +193,29 @@ def _way(program: Program) -> Callable[[Program, str, Path], Path]:
 
 
 def make(program: Program) -> Path:
-    """Make the program unless it is there, and wait for who is at it already.
+    """Return the program's cached path, preparing it if needed. Waits if another process is preparing it.
 
     Raises:
-        SetupError: there is no Go, or it could not do it; the text says why.
+        SetupError: Go is missing, or the download or build failed.
     """
     if program.path.exists():
         return program.path
-    way, go = _way(program), find_go()
-    if way in (build, copy) and go is None:
+    recipe, go = _recipe(program), find_go()
+    if recipe in (build, copy) and go is None:
         raise SetupError(f"no {program.name} {program.version}, and no Go to build it")
     CACHE.mkdir(parents=True, exist_ok=True)
-    # One build at a time: each takes all processors. What is only fetched waits for none of them.
-    with (CACHE / f"{'build' if way in (build, compile_kernel) else program.name}.lock").open("w") as lock:
+    # Builds use all CPUs, so they share one lock. Downloads do not wait for it.
+    with (CACHE / f"{'build' if recipe in (build, compile_kernel) else program.name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not program.path.exists():
             with tempfile.TemporaryDirectory(dir=str(CACHE)) as folder:
-                way(program, go or "", Path(folder)).rename(program.path)
+                recipe(program, go or "", Path(folder)).rename(program.path)
     return program.path
 
 
 def wait(names: list[str]) -> int:
-    """Print the paths of programs, one a line, or why there is none."""
-    os.nice(10)  # whoever tests meanwhile goes first
+    """Prepare the named programs and print their paths, one per line. Returns the exit code."""
+    os.nice(10)  # give running tests priority
     try:
         for name in names:
             print(make(PROGRAMS[name]), flush=True)
@@ -210,31 +225,31 @@ def wait(names: list[str]) -> int:
     return 0
 
 
-def _listed(programs: list[Program]) -> str:
-    return ", ".join(f"{program.name} {program.version}" for program in programs)
+def takes_build(program: Program) -> bool:
+    """Whether the program must be built, not just downloaded."""
+    return _recipe(program) in (build, compile_kernel, bootstrap)
 
 
-def start() -> int:
-    """Begin to make what is not there, and say so in a line."""
-    missing = [program for program in PROGRAMS.values() if not program.path.exists()]
-    if not missing:
-        return 0
-    if find_go() is None:
-        left = [program for program in missing if _way(program) in (build, copy)]
-        missing = [program for program in missing if program not in left]
-        if left:
-            say(f"no Go, so no {_listed(left)}: the tests that need them are skipped")
-    if not missing:
-        return 0
-    CACHE.mkdir(parents=True, exist_ok=True)
-    say(f"making {_listed(missing)} in the background, once (some minutes; the output goes to {LOG})")
-    subprocess.Popen(
-        [sys.executable, __file__, "--wait", *(program.name for program in missing)],
-        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    )  # fmt: skip
+def start(with_builds: bool = True) -> int:
+    """Prepare all missing programs before any test runs. Returns the exit code."""
+    for program in PROGRAMS.values():
+        if program.path.exists() or program.name in ON_DEMAND or (takes_build(program) and not with_builds):
+            continue
+        say(f"{'building' if takes_build(program) else 'fetching'} {program.name} {program.version}, once (log: {LOG})")
+        try:
+            make(program)
+        except SetupError as problem:
+            if os.environ.get("CI") == "true":
+                say(f"failed: {problem}", stream=sys.stderr)
+                return 8
+            say(f"{problem}: the tests that need it are skipped")
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(wait(sys.argv[2:]) if sys.argv[1:2] == ["--wait"] else start())
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--no-build", action="store_true", help="skip programs that must be built")
+    choice.add_argument("--wait", nargs="*", choices=list(PROGRAMS), metavar="NAME", help="prepare only these")
+    options = parser.parse_args()
+    sys.exit(start(not options.no_build) if options.wait is None else wait(options.wait))

@@ -1,6 +1,6 @@
 """Make this machine ready to run bgplb from its repository: system packages and `.venv`.
 
-    python3 deploy/setup/setup.py [--check] [--browser] [--vm] [--containers] [--rivals]
+    python3 deploy/setup/setup.py [--check] [--browser] [--firewalls] [--vm] [--containers] [--rivals]
 
 It lists what is missing before it installs any of it, does nothing when nothing is missing,
 and never leaves a service started or enabled that was not so before. Standard library only,
@@ -24,6 +24,7 @@ from interpreter import Interpreter, find_interpreter
 from packages import (
     NEEDED_FOR_BROWSER,
     NEEDED_FOR_CONTAINERS,
+    NEEDED_FOR_FIREWALLS,
     NEEDED_FOR_RIVALS,
     NEEDED_FOR_VM,
     install_packages,
@@ -36,7 +37,7 @@ EXIT_MISSING, EXIT_PREREQUISITE = 1, 8
 
 
 def announce(missing: list[str], state: str, python: Interpreter | None) -> None:
-    """Say what is going to be done, before any of it is."""
+    """Print what setup is about to install."""
     say("this will be installed:")
     if missing:
         say("  system packages, with apt-get, no service started or enabled: " + " ".join(missing))
@@ -84,6 +85,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Install what bgplb needs: system packages and .venv.")
     parser.add_argument("--check", action="store_true", help="only list what is missing; exit 1 if something is")
     parser.add_argument("--browser", action="store_true", help="also what the test of the live page needs: Chromium")
+    parser.add_argument("--firewalls", action="store_true", help="also what the firewall tests need: ufw, not enabled")
     parser.add_argument(
         "--vm", action="store_true", help="also what the tests on a stock kernel need: qemu and a kernel"
     )
@@ -92,6 +94,7 @@ def main() -> int:
     arguments = parser.parse_args()
     asked = {
         "browser": NEEDED_FOR_BROWSER,
+        "firewalls": NEEDED_FOR_FIREWALLS,
         "vm": NEEDED_FOR_VM,
         "containers": NEEDED_FOR_CONTAINERS,
         "rivals": NEEDED_FOR_RIVALS,

@@ -1,4 +1,4 @@
-"""Running one step of the set-up: say what is done, keep the full output, turn a failure into one sentence."""
+"""Runs setup commands with progress output, a full log and one-line errors."""
 
 from __future__ import annotations
 
@@ -26,14 +26,15 @@ NO_NETWORK = (
     "unable to connect",
     "no such host",
 )
+REMOVALS = "The following packages will be REMOVED:"
 
 
 class SetupError(Exception):
-    """A step cannot be done; the text is one sentence that says which, why and what to do."""
+    """A setup step failed. The message is one sentence with the step, the cause and the fix."""
 
 
 def say(text: str, stream: TextIO | None = None) -> None:
-    """Print one line of progress at once."""
+    """Print and flush one line of progress."""
     print(f"setup: {text}", file=stream or sys.stdout, flush=True)
 
 
@@ -43,7 +44,7 @@ def run_logged(argv: list[str], log: Path, failure: str, tolerate_failure: bool 
     Returns whether it succeeded; False only with `tolerate_failure`.
 
     Raises:
-        SetupError: it did not, or it could not be started.
+        SetupError: the command failed or could not be started.
     """
     environment = dict(os.environ, DEBIAN_FRONTEND="noninteractive", LC_ALL="C.UTF-8")
     with log.open("ab") as output:
@@ -67,7 +68,7 @@ def run_logged(argv: list[str], log: Path, failure: str, tolerate_failure: bool 
                 raise
     if code == 0 or tolerate_failure:
         return code == 0
-    raise SetupError(f"{failure}: {reason(log, start)} (all of it: {log})")
+    raise SetupError(f"{failure}: {reason(log, start)} (full log: {log})")
 
 
 def written_since(log: Path, start: int) -> list[str]:
@@ -90,7 +91,9 @@ def reason(log: Path, start: int) -> str:
     for line in lines:
         if any(sign in line.lower() for sign in NO_NETWORK):
             return f"no network: {line[:160]}"
+    if REMOVALS in lines[:-1] and any("remove is disabled" in line for line in lines):
+        return f"that would remove {lines[lines.index(REMOVALS) + 1]}: upgrade or remove it yourself first"
     for line in reversed(lines):
         if line.startswith(("E:", "ERROR:", "Error:", "error:")):
             return line[:200]
-    return lines[-1][:200] if lines else "it ended without a word"
+    return lines[-1][:200] if lines else "no output"

@@ -25,10 +25,9 @@ RUNLEVELS = Path("/etc")
 
 @contextlib.contextmanager
 def disable_newly_enabled(record: Path) -> Iterator[None]:
-    """Around an installation: nothing starts, and what it enabled is disabled again, also after a failure.
+    """Keep services from starting during the block, and disable those that it enabled, even after a failure.
 
-    `record` keeps the state before on disk, so that a set-up that was killed in between
-    is put right by the next one.
+    The initial state is saved in `record`, so the next run can clean up after a setup that was killed.
     """
     restore_policy()
     if not record.exists():
@@ -53,12 +52,12 @@ def enabling_links() -> set[str]:
 
 
 def undo(links: list[str]) -> None:
-    """Disable what these links enable."""
+    """Disable the services that these systemd or SysV symlinks start at boot."""
     services = set()
     for name in links:
         path = Path(name)
         if path.is_relative_to(SYSTEMD):
-            path.unlink(missing_ok=True)  # one tool may have taken the other's links away too
+            path.unlink(missing_ok=True)  # update-rc.d may already have removed it
             services.add(path.name)
         else:
             # S01etcd: insserv keeps the numbers, so its own tool has to do it.
@@ -70,7 +69,7 @@ def undo(links: list[str]) -> None:
 
 
 def refuse_starts() -> None:
-    """Make invoke-rc.d refuse, unless it does so already."""
+    """Install a policy-rc.d that denies service starts, unless the existing one already does."""
     if POLICY.exists():
         answer = subprocess.run([str(POLICY), "bird", "start"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         if answer.returncode == 101:
@@ -81,7 +80,7 @@ def refuse_starts() -> None:
 
 
 def restore_policy() -> None:
-    """Take our policy away and put the one before back, if ours is there (also one of a killed set-up)."""
+    """Remove our policy-rc.d, even one left by a killed setup, and restore the original."""
     if POLICY.exists() and not POLICY.is_symlink() and POLICY.read_text(errors="replace") == OURS:
         POLICY.unlink()
     if POLICY_ASIDE.exists():

@@ -1,12 +1,14 @@
-"""Records in etcd, as values. Written as JSON; every record carries its schema version.
+"""Record types stored in etcd as JSON. Every record carries its schema version.
 
-Field names are the wire format. A field may be added with a default; a new meaning needs a new schema number.
-
-One module for each who writes them: people, the leader to agents, agents to the leader, leaders to each other.
+Field names are the wire format. A field may be added with a default; a changed meaning needs a new schema version.
+`specs` holds accepted manifests and operator requests, `orders` the agents' desired state, `reports` their observed
+state, and `machine` the leader's own state.
 """
 
+from fsm.records.deleted import DeletedPool
 from fsm.records.machine import Condition, EdgeView, HistoryEntry, Identity, Notes, PoolRecord
 from fsm.records.orders import AgentBase, EdgePool, GatewayEgress, NodePool, Plan, Silence, Tunnel, WayOut
+from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.reports import (
     TUNNEL_KNOWN,
     AgentRecord,
@@ -17,6 +19,8 @@ from fsm.records.reports import (
     GatewayWitness,
     NodePoolReport,
     NodeReport,
+    PathFault,
+    PathQuality,
     Precondition,
 )
 from fsm.records.schema import SCHEMA
@@ -25,6 +29,7 @@ from fsm.records.specs import (
     EdgeSpec,
     EgressPolicySpec,
     GatewayDrain,
+    HealthCheck,
     LabelRequirement,
     NetworkGatewaySpec,
     PoolSpec,
@@ -32,6 +37,7 @@ from fsm.records.specs import (
     Reservation,
     TenantPlace,
 )
+from fsm.records.sync import SyncPeer, SyncReport
 
 __all__ = [
     "SCHEMA",
@@ -40,6 +46,7 @@ __all__ = [
     "AgentRecord",
     "Attachment",
     "Condition",
+    "DeletedPool",
     "EdgeGatewaySpec",
     "EdgePool",
     "EdgePoolReport",
@@ -51,6 +58,7 @@ __all__ = [
     "GatewayDrain",
     "GatewayEgress",
     "GatewayWitness",
+    "HealthCheck",
     "HistoryEntry",
     "Identity",
     "LabelRequirement",
@@ -59,13 +67,19 @@ __all__ = [
     "NodePoolReport",
     "NodeReport",
     "Notes",
+    "PathFault",
+    "PathQuality",
     "Plan",
+    "PolicyTransition",
     "PoolRecord",
     "PoolSpec",
     "Precondition",
     "Request",
     "Reservation",
+    "RetiredRoute",
     "Silence",
+    "SyncPeer",
+    "SyncReport",
     "TenantPlace",
     "Tunnel",
     "WayOut",

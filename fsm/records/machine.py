@@ -1,4 +1,7 @@
-"""Records of leaders for each other: where a pool stands, how it got there, who was ever seen, what is wrong."""
+"""The leader's persistent state: pool state machines, their history, known agents and current problems.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,22 +13,25 @@ from fsm.records.schema import SCHEMA
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Key and address of an agent, remembered when its lease is gone, so that its tunnel outlives it."""
+    """An agent's WireGuard public key and LAN address, kept after its lease expires so that its tunnel stays up."""
 
     role: str
     name: str
     public_key: str
     lan_address: str = ""
     schema: int = SCHEMA
+    sync_certificate: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Notes:
-    """spec/Notes/leader: what only the leader knows, for whoever reads the store.
+    """The leader's in-memory status, published for other readers of the store.
 
-    `problems`: of manifests that it refuses, of records that it can't read. `orchestrators`: all that there are, with
-    the wall time in milliseconds since when one is gone; 0 for one that is there. `restless`: gateways that look ready
-    and are taken for no standby, since they come and go.
+    `problems`: rejected manifests and unreadable records.
+    `orchestrators`: for each known orchestrator, the Unix time in milliseconds at which it vanished; 0 if it is up.
+    `restless`: gateways that look ready but are excluded as standbys because they flap.
+
+    Stored in etcd under `spec/Notes/leader`.
     """
 
     problems: tuple[str, ...] = ()
@@ -36,10 +42,11 @@ class Notes:
 
 @dataclass(frozen=True, slots=True)
 class EdgeView:
-    """State of a pool at one edge, as the leader last knew it.
+    """The last known state of a pool at one edge.
 
-    `incarnation`: the life of its agent that the epoch in force was issued to. With a `*` before it that was any life,
-    and the next life that is seen is recorded.
+    `incarnation` is an ID that changes when the edge loses its saved state; this is the value for which the pool's
+    current epoch (fencing token) was issued. A leading `*` means that the epoch is valid for any incarnation, and the
+    next one observed is recorded.
     """
 
     epoch: int = 0
@@ -50,7 +57,7 @@ class EdgeView:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A condition as Kubernetes has them; absent means false."""
+    """A Kubernetes-style status condition. Only true conditions are listed."""
 
     type: str
     reason: str
@@ -59,14 +66,18 @@ class Condition:
 
 @dataclass(frozen=True, slots=True)
 class PoolRecord:
-    """machines/TYPE/NAME: one machine, of whichever kind.
+    """The persistent state of one pool's state machine.
 
-    `owner` holds the pool (or did, until the move is effective); `target` is where it is going; `epoch` numbers the
-    newest owner change; `base_epoch`, while a planned move is being prepared, the one in force at the edges.
-    `addresses` are the prefixes that the epoch was taken for.
-    `retries`: deadlines that have passed in this move; each doubles the next one.
-    `deadline_s` and `moves_s` are on the clock of `leader` in its `term`, the revision at which the key that makes it
-    the leader was created; `since_ms` is wall time for people.
+    `owner`: the gateway that holds the pool, until a move to `target` takes effect.
+    `epoch`: the fencing token of the latest ownership change.
+    `base_epoch`: the epoch that the edges still use while a planned move is being prepared.
+    `addresses`: the prefixes for which the epoch was allocated.
+    `retries`: deadlines missed during this move; each doubles the next deadline.
+    `term`: the creation revision of the election key of `leader`.
+    `deadline_s` and `moves_s` use that leader's clock and are valid only in that term. `since_ms` is Unix time, for
+    display.
+
+    Stored in etcd under `machines/TYPE/NAME`.
     """
 
     name: str
@@ -98,24 +109,26 @@ class PoolRecord:
     last_move: Mapping[str, str | float | int | Mapping[str, str]] = field(default_factory=dict)
     """`from`, `to`, `epoch`, `event`, `cause`, `evidence`, `started_ms`, and times such as `outage_estimate_ms`."""
     plans_told: tuple[int, ...] = ()
-    """Epochs of the last plans that the history tells of, ascending. Plans below the first are never told again.
-    """
+    """Epochs of the latest failover plans recorded in the history, ascending. Older plans are never recorded again."""
     makeshift: str = ""
-    """The gateway that took it over without being ready, since nobody was; empty once it is."""
+    """The gateway that took over as a last resort without being ready; cleared once it is ready."""
     superseded: Mapping[str, str | int] = field(default_factory=dict)
-    """The last plan that an edge carried out in vain: its `epoch`, `target` and `edge`, `by_epoch`, `at_ms`."""
+    """The last plan that an edge executed after it was superseded: `epoch`, `target`, `edge`, `by_epoch`, `at_ms`."""
     type: str = "pool"
     schema: int = SCHEMA
 
     @property
     def id(self) -> MachineId:
-        """The machine that it is the record of."""
+        """The identifier of this record's state machine."""
         return MachineId(self.type, self.name)
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """history/TYPE/NAME/SEQ: one transition. Its etcd revision is the key's, as read back."""
+    """One state transition in a pool's history. It has no revision field; readers use the revision of its etcd key.
+
+    Stored in etcd under `history/TYPE/NAME/SEQ`.
+    """
 
     seq: int
     from_state: str

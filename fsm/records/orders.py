@@ -1,14 +1,24 @@
-"""Orders of the leader to agents: levels that they make true, whatever they did before."""
+"""Desired state that the leader writes and agents converge to, whatever their previous state.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. An inner address is the
+source address of a tenant's packets between compute node and gateway.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.schema import SCHEMA
+from fsm.records.specs import HealthCheck
+from fsm.records.sync import SyncPeer
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A move that an edge makes by itself when the owner is down: to `target` under `epoch`, if it stands at `base`."""
+    """A pre-authorised failover that an edge executes without the leader.
+
+    If the owner is down and the edge's current epoch is `base`, the edge moves the pool to `target` under `epoch`.
+    """
 
     target: str
     epoch: int
@@ -17,7 +27,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Tunnel:
-    """One tunnel of an edge with a gateway, as both ends need it. `public_key` is the other end's."""
+    """The configuration of one WireGuard tunnel between an edge and a gateway. `public_key` is the peer's."""
 
     name: str
     slot: int
@@ -33,12 +43,15 @@ class Tunnel:
     edge_ipv6: str = ""
     gateway_ipv6: str = ""
     probe_ipv6: str = ""
-    """The same three of IPv6; all empty in a group whose pools have no IPv6 prefix."""
+    """All three IPv6 addresses are empty if no pool of the group has an IPv6 prefix."""
 
 
 @dataclass(frozen=True, slots=True)
 class AgentBase:
-    """desired/ROLE/AGENT/group/GROUP: what an agent has to make true for a group, whatever pools it has."""
+    """An agent's tunnel, BGP and BFD configuration for one group of edges and gateways (an EdgeGateway).
+
+    Stored in etcd under `desired/ROLE/AGENT/group/GROUP`.
+    """
 
     tunnels: tuple[Tunnel, ...] = ()
     mtu: int = 1280
@@ -53,11 +66,18 @@ class AgentBase:
     """Prefixes that an edge accepts from its gateways: those of all pools."""
     lan_peers: tuple[str, ...] = ()
     schema: int = SCHEMA
+    sync_peers: tuple[SyncPeer, ...] | None = None
+    """A gateway's peers for conntrack sync: empty if no pool needs it, None from a leader from before TLS."""
 
 
 @dataclass(frozen=True, slots=True)
 class EdgePool:
-    """desired/edge/NAME/pool/POOL. Commands order by (epoch, mod_revision of the key)."""
+    """The leader's command to an edge to route a pool's prefixes to the gateway `owner`.
+
+    Commands are ordered by `epoch` (the fencing token), then by their etcd mod_revision.
+
+    Stored in etcd under `desired/edge/NAME/pool/POOL`.
+    """
 
     prefixes: tuple[str, ...]
     owner: str | None
@@ -66,34 +86,46 @@ class EdgePool:
     plan: tuple[Plan, ...] = ()
     deleted: bool = False
     schema: int = SCHEMA
+    notify: bool = False
+    """Whether the edge tells the gateways where it routes the pool, so that its session addresses follow."""
+    port_mappings: tuple[PortMapping, ...] = ()
+    proxy_neighbors: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class NodePool:
-    """desired/node/NAME/pool/POOL"""
+    """A pool's desired state on one gateway.
+
+    Stored in etcd under `desired/node/NAME/pool/POOL`.
+    """
 
     prefixes: tuple[str, ...]
     announce: bool
     epoch: int
     locator: str = ""
-    """Announced to the fabric, so that tenants' packets come to the pool's owner."""
+    """The SRv6 locator announced to the fabric, which draws tenant egress traffic to the pool's owner."""
     turn: int = 0
-    """Its place among those that would take the pool over, from 1 on; 0 if it has none. The fabric goes by it, too."""
+    """This gateway's position in the failover order, from 1; 0 if it has none. The fabric uses the same order."""
     serves: int = 0
-    """The epoch under which edges take tenants' packets from it, 0 if they don't. The fabric sends to the highest."""
+    """The epoch under which edges accept this gateway's egress traffic, or 0. The fabric prefers the highest."""
     session_addresses: tuple[str, ...] = ()
-    """On the cluster LAN: where connections to the pool seem to come from."""
+    """Cluster LAN addresses to which inbound connections are source-NATed."""
     holds: bool = False
-    """Whether this gateway has these addresses now: one has them at a time."""
+    """Whether this gateway should hold the session addresses. Only one gateway does at a time."""
     schema: int = SCHEMA
+    health_check: HealthCheck | None = None
+    forwards: tuple[Forward, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class GatewayEgress:
-    """desired/node/NAME/egress/NETWORKGATEWAY: how a gateway lets tenants out, owner or standby alike.
+    """A gateway's egress SNAT configuration, the same on owner and standbys.
 
-    `addresses`: what they leave with; `inner`: the blocks that they come from; `tenants`: by inner address the segment
-    to which answers go.
+    `addresses`: the public source addresses.
+    `inner`: the CIDR blocks of the inner addresses, which are the tenants' source addresses before the gateway's SNAT.
+    `tenants`: the SRv6 SID for return traffic, by inner address.
+
+    Stored in etcd under `desired/node/NAME/egress/NETWORKGATEWAY`.
     """
 
     locator: str
@@ -105,7 +137,12 @@ class GatewayEgress:
 
 @dataclass(frozen=True, slots=True)
 class WayOut:
-    """desired/node/NAME/tenant/POLICY: a tenant's way out of a compute node, with an inner address for each family."""
+    """A tenant's egress route on a compute node.
+
+    `inner` holds the tenant's source addresses between that node and the gateway, one per address family.
+
+    Stored in etcd under `desired/node/NAME/tenant/POLICY`.
+    """
 
     vpc: str
     attachment: str
@@ -116,7 +153,12 @@ class WayOut:
 
 @dataclass(frozen=True, slots=True)
 class Silence:
-    """desired/node/NAME/drill/silence: a gateway plays dead for `for_ms`, once: the leader takes it back at once."""
+    """A one-shot command for a gateway to simulate failure for `for_ms`.
+
+    The leader deletes the command right after writing it.
+
+    Stored in etcd under `desired/node/NAME/drill/silence`.
+    """
 
     for_ms: int
     schema: int = SCHEMA

@@ -1,21 +1,29 @@
-"""Reports of agents to the leader: who they are, and what they see."""
+"""Records that agents write for the leader: registrations and observed state.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
+authorises an edge in advance to move a pool to a given gateway without the leader. An attachment is a tenant network's
+connection to a compute node.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from fsm.records.orders import Plan
 from fsm.records.schema import SCHEMA
+from fsm.records.sync import SyncReport
 
 
 @dataclass(frozen=True, slots=True)
 class AgentRecord:
-    """An agent that is alive; bound to its lease. `lan_address` is a gateway's address on the cluster LAN.
+    """The registration of a running agent or orchestrator, bound to its etcd lease.
 
-    `generation` is that of the store which it obeys; `refuses` says why that is not this one, and is empty when it is.
-    `highest_epoch`: of an edge, when it registered, the highest number that it has accepted or has a plan with.
-    `incarnation`: of an edge, changes when its memory is lost; what was written before is not obeyed by the new one.
-    `certificate_ends_ms`: wall time at which its log-in to etcd ends; 0 where it shows no certificate.
-    `manifests`: of an orchestrator, a digest of what its folder says; empty without a folder that can be read.
+    `lan_address`: a gateway's address on the cluster LAN.
+    `generation`: the store generation that the agent follows.
+    `refuses`: why the agent does not follow this store; empty if it does.
+    `highest_epoch`: the highest epoch that an edge had accepted, or held in a plan, when it registered.
+    `incarnation`: changes when an edge loses its saved state. The edge then ignores commands written earlier.
+    `certificate_ends_ms`: the Unix time at which its etcd client certificate expires; 0 without a certificate.
+    `manifests`: a digest of an orchestrator's manifest directory; empty if it has no readable one.
     """
 
     name: str
@@ -32,13 +40,16 @@ class AgentRecord:
     certificate_ends_ms: int = 0
     manifests: str = ""
     schema: int = SCHEMA
+    sync_certificate: str = ""
+    """A gateway's TLS certificate for conntrack sync, DER in base64; empty from versions without TLS."""
 
 
 @dataclass(frozen=True, slots=True)
 class GatewayWitness:
-    """An edge's view of one gateway. `missed` is 0 until so many are that it is unfit.
+    """One gateway's health as observed by an edge.
 
-    `probe` and the rest are the worst of the families in use; `family` says whose word that is where they differ.
+    `missed` counts lost probes, but stays 0 until there are enough to make the gateway unfit. Probe results are the
+    worst across the address families in use; if the families differ, `family` names the one reported.
     """
 
     session: str = "unknown"
@@ -47,16 +58,58 @@ class GatewayWitness:
     settled: bool = False
     full_size: str = "unknown"
     new_connections: str = "unknown"
-    """Whether a connection that nobody knows yet is let in: a firewall may let go on those that are known."""
+    """The result of probing with a new TCP connection: a firewall may pass only established ones."""
     reason: str = ""
     family: str = ""
     lossy: bool = False
-    """A tenth of the packets and more are lost here and there: what is unanswered now does not mean that it is dead."""
+    """At least 10% of packets are lost intermittently, so an unanswered probe does not mean the gateway is dead."""
+    congested: bool = False
+    """The path is saturated, which explains packet loss and a dropped session."""
+    awaited: bool = False
+    """The gateway went silent together with all others and has a grace period to return with them."""
+    ipv4: "GatewayWitness | None" = None
+    ipv6: "GatewayWitness | None" = None
+    """The observation for a single address family, where it differs from the combined one."""
+
+    def over(self, family: str) -> "GatewayWitness":
+        """Return the gateway's observed health for `family` (`ipv4` or `ipv6`); for both if `family` is empty."""
+        return {"ipv4": self.ipv4, "ipv6": self.ipv6}.get(family) or self
+
+
+@dataclass(frozen=True, slots=True)
+class PathQuality:
+    """Latency and loss of one tunnel, for display. No decision depends on them."""
+
+    rtt_ms: float
+    jitter_ms: float
+    loss_percent: float
+
+
+@dataclass(frozen=True, slots=True)
+class PathFault:
+    """A fault in a host's packet forwarding.
+
+    It is shown in status output but never moves a pool, because outside traffic could trigger the fault.
+    """
+
+    kind: str
+    """A short, stable identifier, such as `dropped` or `misrouted`."""
+    detail: str
+    """What happens to the packets, with the chain, rule or interface that causes it."""
+    prefixes: tuple[str, ...] = ()
+    """The affected destinations; empty for all pools. `::/0` means all of IPv6."""
+    certain: bool = True
+    """Whether clients of these prefixes are known to get no service through this host."""
+    fix: str = ""
+    """The command or setting that removes the cause."""
 
 
 @dataclass(frozen=True, slots=True)
 class EdgeReport:
-    """observed/edge/NAME/base"""
+    """An edge's own health and its observations of each gateway.
+
+    Stored in etcd under `observed/edge/NAME/base`.
+    """
 
     instance: str
     gateways: Mapping[str, GatewayWitness] = field(default_factory=dict)
@@ -64,13 +117,18 @@ class EdgeReport:
     highest_epoch: int = 0
     problems: tuple[str, ...] = ()
     schema: int = SCHEMA
+    faults: tuple[PathFault, ...] = ()
+    paths: Mapping[str, PathQuality] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class EdgePoolReport:
-    """observed/edge/NAME/pool/POOL: what was read back from the kernel, never what was merely asked for.
+    """A pool's state on an edge, as read back from the kernel.
 
-    `withdrawn`: the route no longer points at anybody but `owner`. `installed`: AllowedIPs and route are on `owner`.
+    `withdrawn`: the route points at no gateway other than `owner`.
+    `installed`: both AllowedIPs and the route point at `owner`.
+
+    Stored in etcd under `observed/edge/NAME/pool/POOL`.
     """
 
     epoch: int
@@ -79,46 +137,53 @@ class EdgePoolReport:
     installed: bool = False
     removed: bool = False
     lingering: bool = False
-    """After a planned move: answers from the old gateway are still let through."""
+    """After a planned move, replies from the old gateway are still accepted."""
     announced_by: tuple[str, ...] = ()
     executed_plan: int | None = None
-    """Epoch of the plan that the edge carried out by itself, until the leader has commanded anew."""
+    """The epoch of the failover plan that the edge executed on its own; cleared by the leader's next command."""
     armed_plan: int | None = None
-    """Epoch of the plan that it would carry out next."""
+    """The epoch of the plan that the edge would execute next."""
     revision: int = 0
-    """Of the commands with that epoch, the one in force: the revision at which it was written."""
+    """The etcd revision of the command in force, which distinguishes commands with the same epoch."""
     carried_out: tuple[Plan, ...] = ()
-    """The last plans that it carried out by itself, newest last; they stay when the leader commands anew."""
+    """The latest plans that the edge executed on its own, newest last. New commands do not clear them."""
     left: GatewayWitness | None = None
-    """What it saw of the owner when it carried out the last of them: why it acted."""
+    """The old owner's health when the edge last executed a plan: the evidence for that failover."""
     phases_ms: Mapping[str, float] = field(default_factory=dict)
     outage_estimate_ms: float | None = None
-    """How long nothing answered at the last change of owner; None until something does, 0 if something always did."""
+    """The outage at the last change of owner; None until probes are answered again, 0 if there was no outage."""
     needs_above: int = 0
-    """A prefix of the pool was accepted under this number for another one: a command has to be above it. 0 if none."""
+    """The epoch that a command must exceed because another pool held one of the prefixes under it; 0 if none."""
     error: str = ""
     schema: int = SCHEMA
+    mapped: str = ""
+    """The `forwarding.digest` of the port mappings and proxy setting that the edge applies."""
 
 
 TUNNEL_KNOWN = "tunnel-known"
-"""Name of the precondition that holds once a gateway was told of a tunnel, and no longer once it was let go."""
+"""The name of the precondition that holds while a gateway has a tunnel assigned to it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Precondition:
-    """One thing a gateway must be to carry traffic, as checked on it."""
+    """The result of one local check that a gateway must pass to carry traffic."""
 
     name: str
     ok: bool
     detail: str = ""
+    feature: str = ""
+    """The `Feature` that depends on it; empty if every pool does."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """observed/node/NAME/base
+    """A gateway's self-reported health.
 
-    `lan_targets`, `lan_reached`: nodes on the cluster LAN that are asked, and that answer; `lan_answering`: the
-    addresses of some of these. `lan_missed`: when nobody answers, the nodes that its configuration names.
+    `lan_targets`, `lan_reached`: how many cluster LAN nodes it probes, and how many reply.
+    `lan_answering`: the addresses of some of the nodes that reply.
+    `lan_missed`: if none replies, the probe targets named in its configuration.
+
+    Stored in etcd under `observed/node/NAME/base`.
     """
 
     instance: str
@@ -131,37 +196,58 @@ class NodeReport:
     lan_answering: tuple[str, ...] = ()
     lan_missed: tuple[str, ...] = ()
     lacking: tuple[str, ...] = ()
-    """What clients need and this gateway does not give, by its own word."""
+    """Self-reported impairments that affect clients."""
     schema: int = SCHEMA
+    faults: tuple[PathFault, ...] = ()
+    lacking_features: Mapping[str, str] = field(default_factory=dict)
+    """For the entries of `lacking` that concern only one `Feature`, that feature."""
+    silent_edges: tuple[str, ...] = ()
+    """Edges from which nothing arrives through the tunnel."""
+    sync: SyncReport | None = None
+    """Conntrack sync with its peers; None if no pool needs it, and from versions that do not report it."""
+    handshakes_ms: Mapping[str, int] = field(default_factory=dict)
+    """The Unix time of the last WireGuard handshake, for each edge with which there is a session."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """A tenant's network on a compute node; answers to it go to the segment `sid`."""
+    """A tenant network attached to a compute node. Return traffic is sent to the SRv6 segment `sid`."""
 
     vpc: str
     name: str
     sid: str
+    route: str | None = None
+    """The `route_id` of the policy route in its VRF; empty if there is none, None from an older agent."""
+    error: str = ""
+    """Why the attachment cannot carry traffic. A route with an error is not confirmed."""
 
 
 @dataclass(frozen=True, slots=True)
 class EgressReport:
-    """observed/node/NAME/egress/node: tenants' networks of a compute node, and the node's own address in the fabric.
+    """A compute node's report of its attached tenant networks and its own SRv6 address.
 
-    `crowded`: on a gateway, a public address whose ports run out.
+    `crowded`: on a gateway, a public address that is running out of SNAT ports.
+
+    Stored in etcd under `observed/node/NAME/egress/node`.
     """
 
     attachments: tuple[Attachment, ...] = ()
     crowded: str = ""
     srv6_address: str = ""
     schema: int = SCHEMA
+    error: str = ""
+    """A fault that affects all attachments of the node."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodePoolReport:
-    """observed/node/NAME/pool/POOL: `announcing` as BIRD exports it, `answers` when rules and tables are in place.
+    """A pool's state on a gateway.
 
-    `serves`: the epoch that it was told to call the fabric under, once it has; None from an agent that does not say.
+    `announcing`: BIRD exports the pool's prefixes.
+    `answers`: the routing rules and tables of the return path are in place.
+    `serves`: the value of `NodePool.serves` that has been applied; None if the agent does not report it.
+
+    Stored in etcd under `observed/node/NAME/pool/POOL`.
     """
 
     epoch: int
@@ -170,3 +256,8 @@ class NodePoolReport:
     error: str = ""
     serves: int | None = None
     schema: int = SCHEMA
+    service: str = "unknown"
+    """The result of the pool's health check on this gateway, as a `Probe` value."""
+    service_error: str = ""
+    forwarded: str = ""
+    """The `forwarding.digest` of the forwards that `service` covers."""

@@ -1,3 +1,3 @@
-"""The version of all records' meaning."""
+"""The schema version shared by all records."""
 
 SCHEMA = 1

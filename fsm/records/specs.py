@@ -1,14 +1,20 @@
-"""Intent and orders of people: accepted specs, and requests with their answers."""
+"""Records of operator input: accepted manifests, and requests with their replies.
+
+An attachment is a tenant network's connection to a compute node. An inner address is the source address of a tenant's
+packets between compute node and gateway.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from fsm.records.forwarding import Forward, PortMapping
+from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.schema import SCHEMA
 
 
 @dataclass(frozen=True, slots=True)
 class EdgeSpec:
-    """An edge router: `endpoint` is the host or address that gateways reach, `asn` its private BGP number."""
+    """An edge router: `endpoint` is the host or address that gateways connect to, `asn` its private AS number."""
 
     name: str
     endpoint: str
@@ -39,31 +45,38 @@ class EdgeGatewaySpec:
     drain_linger_ms: int = 500
     standbys: int = 1
     slots: Mapping[str, int] = field(default_factory=dict)
-    """Number of each gateway, 0 to 254: it fixes port, tunnel and probe address, and is never reused while in use."""
+    """Each gateway's index, 0 to 254, which determines its port, tunnel and probe addresses. Stable while in use."""
     leaving: tuple[str, ...] = ()
-    """Gateways among `gateways` that the manifest dropped and that still carry something: drained, then gone."""
+    """Entries of `gateways` that were removed from the manifest but still carry pools. They are drained first."""
     deleted: bool = False
-    """Its manifest is gone; it stays until no pool needs it any more."""
+    """The manifest was removed; the spec is kept until no pool refers to it."""
     edge_numbers: Mapping[str, int] = field(default_factory=dict)
-    """Number of each edge, 0 to 63: it fixes tunnel address, mark and answers' table, and is kept while it is named."""
+    """Each edge's index, 0 to 63, which determines its tunnel address, fwmark and return table. Stable while listed."""
     ipv6: bool = False
-    """A pool of it has, or once had, an IPv6 prefix: its tunnels speak IPv6 from then on, since the gateways would give
-    it up before the edges stop to ask for it."""
+    """Its tunnels carry IPv6: a pool needs it, or once did and an edge's agent is too old to have it removed."""
     schema: int = SCHEMA
+    cordoned: Mapping[str, str] = field(default_factory=dict)
+    """Gateways that are drained because their Kubernetes Node is in maintenance, each with the reason."""
+    nodes_not_ready: tuple[str, ...] = ()
+    """Gateways that count as impaired because their Kubernetes Node is NotReady."""
 
     def stated(self) -> "EdgeGatewaySpec":
-        """The group as its manifest states it, without what was added on acceptance."""
+        """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
         named = tuple(gateway for gateway in self.gateways if gateway not in self.leaving)
-        return replace(self, gateways=named, leaving=(), slots={}, edge_numbers={}, deleted=False, ipv6=False)
+        spec = replace(self, cordoned={}, nodes_not_ready=())
+        return replace(spec, gateways=named, leaving=(), slots={}, edge_numbers={}, deleted=False, ipv6=False)
 
     def edge_number(self, edge: str) -> int:
-        """The number of one of its edges; one that was accepted before edges had numbers was the only one."""
+        """Return the index that determines the edge's tunnel addresses, fwmark and return routing table.
+
+        Specs stored before edges had indices have a single edge, with index 0.
+        """
         return self.edge_numbers.get(edge, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class LabelRequirement:
-    """A label that has to be so: `operator` is In, NotIn, Exists or DoesNotExist, as Kubernetes has them."""
+    """A Kubernetes label selector requirement; `operator` is In, NotIn, Exists or DoesNotExist."""
 
     key: str
     operator: str
@@ -71,12 +84,12 @@ class LabelRequirement:
 
 
 Selector = tuple[LabelRequirement, ...]
-"""All of them have to hold."""
+"""A label selector, which matches if all its requirements do."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """An address that only the Service NAMESPACE/NAME gets."""
+    """A pool address that is reserved for the Kubernetes Service `namespace`/`name`."""
 
     address: str
     namespace: str
@@ -84,10 +97,21 @@ class Reservation:
 
 
 @dataclass(frozen=True, slots=True)
-class PoolSpec:
-    """An accepted EIPPool. `aggregate` is of either family; `aggregate_ipv6` is that of a pool with both.
+class HealthCheck:
+    """A pool's service check: an HTTP GET of `path`, or a TCP connect if that is empty."""
 
-    Only MetalLB goes by `namespaces`, `priority`, the selectors, `auto_assign` and `avoid_buggy_ips`.
+    address: str
+    port: int
+    path: str = ""
+    host: str = ""
+    interval_s: int = 2
+
+
+@dataclass(frozen=True, slots=True)
+class PoolSpec:
+    """An accepted EIPPool. `aggregate` is empty or of either family; a dual-stack pool also has `aggregate_ipv6`.
+
+    `namespaces`, `priority`, the selectors, `auto_assign` and `avoid_buggy_ips` only affect MetalLB's allocation.
     """
 
     name: str
@@ -103,31 +127,44 @@ class PoolSpec:
     avoid_buggy_ips: bool = False
     hold: bool = False
     deleted: bool = False
-    """Its manifest is gone; it stays until every edge has confirmed that nothing of it is left."""
+    """The manifest was removed; the spec is kept until every edge has confirmed the pool's removal."""
     aggregate_ipv6: str = ""
     empty: bool = False
-    """No address of it is in use, and then it is not to be announced; only a cluster can tell."""
+    """No address is in use and the pool must not be announced while empty. Only set with Kubernetes."""
     excluded: tuple[str, ...] = ()
     """Addresses and prefixes that no Service gets."""
     reservations: tuple[Reservation, ...] = ()
     keep_addresses: bool = True
     """Whether a Service keeps the address that it was given first."""
     leaving: tuple[str, ...] = ()
-    """Prefixes among `addresses` that the manifest dropped and that Services still have addresses of."""
+    """Entries of `addresses` that were removed from the manifest but are still used by Services."""
     locator: str = ""
-    """Where tenants' packets are sent that leave with the pool's addresses, if a NetworkGateway names it."""
+    """The SRv6 locator for tenant egress through this pool, if a NetworkGateway refers to the pool."""
     session_addresses: tuple[str, ...] = ()
     """Addresses on the cluster LAN that move with the pool, so that connections outlive their gateway."""
     manual: bool = False
-    """It moves by an operator's order only, also when its owner is dead."""
+    """Automatic failover is disabled: only an operator moves the pool, even if its owner is dead."""
     schema: int = SCHEMA
+    health_check: HealthCheck | None = None
+    deleted_by: str = ""
+    """With `deleted`: what caused the deletion, for the history."""
+    port_mappings: tuple[PortMapping, ...] = ()
+    forwards: tuple[Forward, ...] = ()
+    proxy_neighbors: bool = False
+    """Whether the edges answer ARP and NDP for the pool's addresses."""
+
+    @property
+    def checked(self) -> bool:
+        """Whether gateways check a service of this pool: by its health check, or because they forward to one."""
+        return self.health_check is not None or bool(self.forwards)
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkGatewaySpec:
-    """An accepted NetworkGateway: tenants leave with the addresses of the pool, and by whoever owns it.
+    """An accepted NetworkGateway: the owner of `pool` source-NATs tenant traffic to the pool's addresses.
 
-    `locator` is the egress SID's; `inner` has a block of inner addresses for each family.
+    `locator` is the prefix of the egress SRv6 SIDs. `inner` has one CIDR block per address family, for the tenants'
+    source addresses between compute node and gateway.
     """
 
     name: str
@@ -139,7 +176,7 @@ class NetworkGatewaySpec:
 
 @dataclass(frozen=True, slots=True)
 class TenantPlace:
-    """A tenant's attachment on one compute node: the number of its inner address, and where answers are sent."""
+    """A tenant's egress addressing on one compute node: its source address index and the SID for return traffic."""
 
     number: int
     sid: str
@@ -147,9 +184,9 @@ class TenantPlace:
 
 @dataclass(frozen=True, slots=True)
 class EgressPolicySpec:
-    """An accepted NetworkEgressPolicy, `name` being NAMESPACE.NAME.
+    """An accepted NetworkEgressPolicy, named NAMESPACE.NAME.
 
-    `gateway` is the NetworkGateway that it was given: set once, and then only by an operator's order.
+    `gateway` is the assigned NetworkGateway. Once it is set, only an operator can change it.
     """
 
     name: str
@@ -157,13 +194,19 @@ class EgressPolicySpec:
     attachment: str
     gateway: str = ""
     places: Mapping[str, TenantPlace] = field(default_factory=dict)
-    """By compute node."""
+    """The tenant's attachments, by compute node name."""
     schema: int = SCHEMA
+    state: str = "Pending"
+    """The state after its last own transition. Use `fsm.policy.core.current`, which adds the pool's failovers."""
+    pool: str = ""
+    """The pool whose failovers it follows."""
+    retired: tuple[RetiredRoute, ...] = ()
+    history: tuple[PolicyTransition, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class GatewayDrain:
-    """An operator's order that a gateway carries nothing until it is undrained."""
+    """An operator's request to keep pools off a gateway until it is undrained."""
 
     name: str
     reason: str
@@ -173,7 +216,10 @@ class GatewayDrain:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """requests/ID: what an operator asks for, and later the answer. `answer` is empty until the leader has spoken."""
+    """An operator's request to the leader. `answer` is empty until the leader replies.
+
+    Stored in etcd under `requests/ID`.
+    """
 
     id: str
     verb: str

@@ -1,1 +1,4 @@
-"""The agents: each makes one machine equal to its desired state and reports what it read back. Both are crash-only."""
+"""The edge and node agents, which each apply the desired network state to one host and report its actual state.
+
+Both are crash-only: they need no clean shutdown to restart correctly.
+"""

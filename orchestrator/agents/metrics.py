@@ -1,7 +1,7 @@
-"""Metrics of the agents: made from plain values at the moment they are asked for.
+"""Builds the agents' Prometheus metrics from plain values at scrape time.
 
-Names follow the conventions of Prometheus: base units, `_total` for what only grows. A help text says whose word a
-number is: what the kernel was last read to be, what was commanded, what a probe saw.
+Names follow the Prometheus conventions: base units, and `_total` for counters. Each help text names the source of its
+value: kernel state, desired state or a probe.
 """
 
 from collections import Counter
@@ -11,11 +11,12 @@ from typing import TypeVar
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from dataplane.conntrack.order import Status
+from dataplane.conntrack.control import Status
 from dataplane.host.traffic import Traffic
+from fsm.features import family_of
 from fsm.fence import FenceState
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
-from orchestrator.agents.egress_state import MOST_PORTS
+from orchestrator.agents.node.egress_state import MOST_PORTS
 from orchestrator.agents.readings import EdgeReadings, NodeReadings
 
 SESSION_WORDS = ("up", "down", "unknown")
@@ -23,31 +24,31 @@ PROBE_WORDS = ("passing", "doubtful", "failing", "unknown")
 PHASES = ("detect", "order", "withdraw", "peer_move")
 
 IN_A_PIECE = 50
-"""Pools whose metrics are made in one go: there may be thousands, and the daemon has other things to do."""
+"""Pools per batch. Metrics are built in batches so that thousands of pools do not block the event loop."""
 
 T = TypeVar("T")
 Piece = Sequence[tuple[str, T]]
-"""Some pools with what is reported of them."""
+"""A batch of (pool name, report) pairs."""
 Labels = tuple[str, ...]
 Samples = Iterable[tuple[Labels, float]]
 
 
 class CountedLog:
-    """A log that also counts, by event: some things are worth a line each, and their number worth a metric."""
+    """Wraps a log function and counts its calls by event name, for use in metrics."""
 
     def __init__(self, log: Callable[..., None]) -> None:
         self._log = log
         self.counts: Counter[str] = Counter()
 
     def __call__(self, event: str, **fields: object) -> None:
-        """Log it."""
+        """Count the event and log it."""
         self.counts[event] += 1
         self._log(event, **fields)
 
 
 @dataclass(frozen=True, slots=True)
 class LinkSource:
-    """An agent's link with the store. `silent_s`: since the store last took a heartbeat, None if it never did."""
+    """State of an agent's store session. `silent_s` is the age of the last written heartbeat, None without one."""
 
     silent_s: float | None = None
     refused: bool = False
@@ -57,7 +58,7 @@ class LinkSource:
 
 @dataclass(frozen=True, slots=True)
 class EdgeSource:
-    """Source of an edge agent's metrics."""
+    """The snapshot of an edge agent's state from which one Prometheus scrape is built."""
 
     link: LinkSource = LinkSource()
     readings: EdgeReadings = field(default_factory=lambda: EdgeReadings(FenceState(), {}, 0))
@@ -68,7 +69,7 @@ class EdgeSource:
 
 @dataclass(frozen=True, slots=True)
 class NodeSource:
-    """Source of a node agent's metrics."""
+    """The snapshot of a node agent's state from which one Prometheus scrape is built."""
 
     link: LinkSource = LinkSource()
     report: NodeReport | None = None
@@ -76,11 +77,11 @@ class NodeSource:
     readings: NodeReadings = field(default_factory=lambda: NodeReadings({}, 0))
     sharing: Status | None = None
     tenants: Mapping[Labels, Traffic] = field(default_factory=dict)
-    """By VPC and attachment: what the interface towards the tenant counts."""
+    """Counters of each tenant-facing interface, keyed by (VPC, attachment)."""
 
 
 def gauge(name: str, text: str, labels: Labels = (), samples: Samples = ()) -> Metric:
-    """A gauge with these samples."""
+    """Build the gauge `bgplb_NAME` with the help text `text`."""
     family = GaugeMetricFamily(f"bgplb_{name}", text, labels=labels)
     for values, number in samples:
         family.add_metric(values, float(number))
@@ -88,7 +89,7 @@ def gauge(name: str, text: str, labels: Labels = (), samples: Samples = ()) -> M
 
 
 def counter(name: str, text: str, labels: Labels = (), samples: Samples = ()) -> Metric:
-    """A counter with these samples; `name` without `_total`."""
+    """Build the counter `bgplb_NAME_total` with the help text `text`."""
     family = CounterMetricFamily(f"bgplb_{name}", text, labels=labels)
     for values, number in samples:
         family.add_metric(values, float(number))
@@ -96,12 +97,15 @@ def counter(name: str, text: str, labels: Labels = (), samples: Samples = ()) ->
 
 
 def words(found: Mapping[str, str], known: Labels) -> Samples:
-    """One sample for each word that could be said, 1 for the one that is."""
-    return [((name, word), float(word == said)) for name, said in sorted(found.items()) for word in known]
+    """Return one-hot Prometheus samples, labelled (name, state), for `found`, which maps names to current states.
+
+    Each name gets one sample per state in `known`: 1 for its current state and 0 for the others.
+    """
+    return [((name, state), float(state == current)) for name, current in sorted(found.items()) for state in known]
 
 
 def link_metrics(link: LinkSource) -> Iterator[Metric]:
-    """Metrics of an agent's link with the store."""
+    """Yield the metrics that both agents have: etcd session health, process stalls and the number of problems."""
     silent = [] if link.silent_s is None else [((), link.silent_s)]
     yield gauge("store_silent_seconds", "Time since this agent last wrote its heartbeat to etcd", samples=silent)
     yield gauge(
@@ -111,18 +115,18 @@ def link_metrics(link: LinkSource) -> Iterator[Metric]:
     )
     yield counter(
         "standstills",
-        "Times this process noticed that it had been frozen, and reloaded its orders",
+        "Times this process detected that it had stalled and reloaded its desired state",
         samples=[((), link.gaps)],
     )
     yield gauge(
-        "problems", "Number of things that this agent can't do now; its log names them", samples=[((), link.problems)]
+        "problems", "Number of active problems on this agent; its log has the details", samples=[((), link.problems)]
     )
 
 
 def edge_metrics(source: EdgeSource) -> Iterator[Metric]:
-    """Metrics of an edge agent."""
+    """Yield an edge agent's Prometheus metrics: etcd session, gateway health, epoch fencing and pools."""
     yield from link_metrics(source.link)
-    yield from _witness_metrics(source)
+    yield from _gateway_health_metrics(source)
     fence, counts = source.readings.fence, source.counts
     yield gauge("fence_highest_epoch", "Highest epoch that this edge has accepted", samples=[((), fence.highest_epoch)])
     yield counter(
@@ -132,7 +136,7 @@ def edge_metrics(source: EdgeSource) -> Iterator[Metric]:
     )
     yield counter(
         "plans_executed",
-        "Failovers that this edge carried out by itself, one per pool",
+        "Failovers that this edge executed without the leader, one per pool",
         samples=[((), counts.get("plan carried out", 0))],
     )
     yield counter(
@@ -142,6 +146,20 @@ def edge_metrics(source: EdgeSource) -> Iterator[Metric]:
     )
     for pools in source.pools:
         yield from _edge_pool_metrics(pools)
+        yield gauge(
+            "edge_pool_reachable",
+            "0 if the probes through the pool's owner fail for an address family that the pool uses",
+            ("pool",),
+            _reachable(source, pools),
+        )
+
+
+def _reachable(source: EdgeSource, pools: Piece[EdgePoolReport]) -> Samples:
+    gateways = source.report.gateways if source.report else {}
+    for name, report in pools:
+        observed, accepted = gateways.get(report.owner or ""), source.readings.fence.pools.get(name)
+        if observed is not None and accepted is not None:
+            yield (name,), observed.over(family_of(accepted.command.prefixes)).probe != "failing"
 
 
 def _edge_pool_metrics(pools: Piece[EdgePoolReport]) -> Iterator[Metric]:
@@ -171,23 +189,23 @@ def _edge_pool_metrics(pools: Piece[EdgePoolReport]) -> Iterator[Metric]:
     )
     yield gauge(
         "edge_pool_last_move_seconds",
-        "Duration of each phase of the pool's last move: notice the failure, decide, cut off the old owner, set up "
+        "Duration of each phase of the pool's last move: detect the failure, decide, fence the old owner, set up "
         "the new one",
         ("pool", "phase"),
         [((n, p), r.phases_ms[p] / 1000) for n, r in pools for p in PHASES if p in r.phases_ms],
     )
 
 
-def _witness_metrics(source: EdgeSource) -> Iterator[Metric]:
+def _gateway_health_metrics(source: EdgeSource) -> Iterator[Metric]:
     report = source.report or EdgeReport("")
-    seen, probes = sorted(report.gateways.items()), sorted(source.readings.probes.items())
+    observed, probes = sorted(report.gateways.items()), sorted(source.readings.probes.items())
     known = [(name, probe) for name, probe in probes if probe is not None]
-    yield gauge("bird_up", "1 if bgplb's BIRD answers", samples=[((), report.bird == "up")])
+    yield gauge("bird_up", "1 if bgplb's BIRD responds", samples=[((), report.bird == "up")])
     yield gauge(
         "session",
         "1 for the current state of the session with a gateway (up: BGP Established and BFD Up)",
         ("gateway", "word"),
-        words({name: witness.session for name, witness in seen}, SESSION_WORDS),
+        words({name: observation.session for name, observation in observed}, SESSION_WORDS),
     )
     yield gauge(
         "probe",
@@ -205,7 +223,25 @@ def _witness_metrics(source: EdgeSource) -> Iterator[Metric]:
         "probe_new_connections",
         "1 for the current result of the probes that each open a new connection",
         ("gateway", "word"),
-        words({name: witness.new_connections for name, witness in seen}, PROBE_WORDS),
+        words({name: observation.new_connections for name, observation in observed}, PROBE_WORDS),
+    )
+    yield gauge(
+        "probe_jitter_seconds",
+        "Mean difference between consecutive round-trip times of the probes",
+        ("gateway",),
+        [((name,), probe.judgement.jitter_s) for name, probe in known],
+    )
+    yield gauge(
+        "probe_loss_ratio",
+        "Share of the last 128 probes that were lost, outages excluded",
+        ("gateway",),
+        [((name,), probe.judgement.loss) for name, probe in known],
+    )
+    yield gauge(
+        "path_congested",
+        "1 while the path to a gateway has a standing queue, or loses packets under full load",
+        ("gateway",),
+        [((name,), probe.congested) for name, probe in known],
     )
     yield gauge(
         "probe_missed",
@@ -218,7 +254,7 @@ def _witness_metrics(source: EdgeSource) -> Iterator[Metric]:
 
 
 def node_metrics(source: NodeSource) -> Iterator[Metric]:
-    """Metrics of a node agent."""
+    """Yield a node agent's Prometheus metrics: etcd session, readiness, pools, tunnels, conntrack and tenants."""
     yield from link_metrics(source.link)
     report = source.report or NodeReport("", False)
     yield gauge("gateway_ready", "1 if this gateway meets all preconditions", samples=[((), report.ready)])
@@ -230,12 +266,12 @@ def node_metrics(source: NodeSource) -> Iterator[Metric]:
     )
     yield gauge(
         "lan_targets",
-        "Nodes on the cluster LAN that this gateway asks for an answer",
+        "Nodes on the cluster LAN that this gateway probes",
         samples=[((), report.lan_targets)],
     )
     yield gauge(
         "lan_reached",
-        "Nodes on the cluster LAN that answer",
+        "Nodes on the cluster LAN that reply to this gateway's probes",
         samples=[((), report.lan_reached)],
     )
     for pools in source.pools:
@@ -251,47 +287,71 @@ def node_metrics(source: NodeSource) -> Iterator[Metric]:
             ("pool",),
             [((name,), pool.answers) for name, pool in pools],
         )
-    shaken = [((edge,), stamp) for edge, stamp in sorted(source.readings.handshakes.items()) if stamp is not None]
+    handshakes = [((edge,), stamp) for edge, stamp in sorted(source.readings.handshakes.items()) if stamp is not None]
     yield gauge(
         "tunnel_last_handshake_timestamp_seconds",
         "Unix time of the last WireGuard handshake",
         ("edge",),
-        shaken,
+        handshakes,
     )
     yield counter("tunnels_revived", "Times a silent tunnel was restarted", samples=[((), source.readings.revived)])
-    yield from _sharing_metrics(source.sharing)
+    yield from _conntrack_sync_metrics(source.sharing)
     yield from _tenant_metrics(source.tenants)
 
 
-def _sharing_metrics(told: Status | None) -> Iterator[Metric]:
-    sharing = told or Status()
+def _conntrack_sync_metrics(status: Status | None) -> Iterator[Metric]:
+    sync = status or Status()
     yield counter(
         "connections_shared",
-        "Changes of connections that were sent to the other gateways, and received from them",
+        "Conntrack updates sent to (told) and received from (taken) the other gateways",
         ("direction",),
-        [(("told",), sharing.told), (("taken",), sharing.taken)],
+        [(("told",), sync.told), (("taken",), sync.taken)],
     )
     yield counter(
         "connections_missed",
-        "Times changes of connections were lost, on the LAN or in the kernel; all connections are sent again then",
+        "Times conntrack updates were lost on the LAN or in the kernel; each loss starts a full resync",
         ("where",),
-        [(("lan",), sharing.lost), (("kernel",), sharing.overruns)],
+        [(("lan",), sync.lost), (("kernel",), sync.overruns)],
     )
     yield gauge(
         "connections_known",
-        "1 if this gateway knows all connections of the other gateways",
-        samples=[((), sharing.whole)] if told is not None else (),
+        "1 if this gateway has completed conntrack sync with the other gateways",
+        samples=[((), sync.whole)] if status is not None else (),
+    )
+    yield gauge(
+        "conntrack_peer_state",
+        "1 for the state of conntrack sync with each expected peer: ok, syncing, lagging, silent or failing",
+        ("peer", "state"),
+        [((name, peer.state), 1) for name, peer in sync.peers.items()],
+    )
+    yield gauge(
+        "conntrack_peer_lag_seconds",
+        "Time until a peer that is connected by TLS confirms a conntrack update",
+        ("peer",),
+        [((name,), peer.lag_s) for name, peer in sync.peers.items() if peer.encrypted and not peer.error],
+    )
+    yield gauge(
+        "conntrack_peer_encrypted",
+        "1 if conntrack sync with the peer uses TLS, 0 if the peer's version needs the legacy transport",
+        ("peer",),
+        [((name,), peer.encrypted) for name, peer in sync.peers.items()],
+    )
+    yield counter(
+        "conntrack_rejected",
+        "Conntrack sync connections that failed to authenticate, and malformed legacy datagrams",
+        (),
+        [((), sync.strange)],
     )
     yield gauge(
         "tenant_connections",
         "Connections of each tenant, by its inner address ('bgplb egress status -o json' has the tenant's name)",
         ("inner",),
-        [((inner,), count) for inner, count in sharing.tenants.items()],
+        [((inner,), count) for inner, count in sync.tenants.items()],
     )
     yield gauge(
         "egress_ports_used",
         f"Ports in use by the busiest pair of public address and remote service, of {MOST_PORTS}",
-        samples=[((), sharing.ports)],
+        samples=[((), sync.ports)],
     )
 
 
@@ -303,8 +363,8 @@ def _tenant_metrics(tenants: Mapping[Labels, Traffic]) -> Iterator[Metric]:
             f"{unit.capitalize()} that a tenant sent and received on this node",
             labels,
             [
-                ((*tenant, word), getattr(counts, f"{side}_{unit}"))
+                ((*tenant, direction), getattr(counts, f"{side}_{unit}"))
                 for tenant, counts in tenants.items()
-                for word, side in (("sent", "received"), ("received", "sent"))
+                for direction, side in (("sent", "received"), ("received", "sent"))
             ],
         )

@@ -1,4 +1,4 @@
-"""Problems of an agent at present: one text a place, told once in the log, and shown until it is over."""
+"""An agent's active problems: one message per component, logged once and reported until it is cleared."""
 
 from collections.abc import Callable, Mapping
 from traceback import extract_tb
@@ -8,35 +8,37 @@ from dataplane.errors import DataplaneError
 from orchestrator.daemon.state_file import StateFileError
 
 MAX_CHARS = 500
-"""What is told of one problem: an error may name a thousand pools, and all that an agent says goes to the store."""
+"""Length limit of a message. An error may name a thousand pools, and every problem is written to the store."""
 
-SET_ASIDE = "set aside"
-"""The kind of problem that is somebody else's: what he said can't be used, and looking again does not help."""
-ON_DISK = f"{SET_ASIDE}, as on disk:"
-"""The same of what was remembered, until the store has spoken."""
+SET_ASIDE = "rejected"
+"""Key prefix for invalid desired state that the agent rejected. Retrying does not help."""
+ON_DISK = f"{SET_ASIDE}, in the state file:"
+"""Key prefix for invalid entries in the state file. They are cleared by the first update from the store."""
 
-MEMORY = "store memory"
-"""The place of what an agent can't write down of the store: the first to tell that a disk is full, as it is written all
-the time."""
+MEMORY = "store identity"
+"""Key for a failure to save the store's identity and revision. That is written often, so it shows a full disk first."""
 
 PORTS, NARROW = "ports", "mtu"
-"""The places of a public address that runs out of ports, and of a fabric that is too narrow: operators end these."""
+"""Keys for SNAT port exhaustion and for a fabric MTU that is too small. Only an operator can fix these."""
 
-_FORESEEN = (BirdError, DataplaneError, StateFileError, ValueError)
-"""Errors whose text says all."""
+ENDPOINT = "endpoint"
+"""Key prefix for an edge whose host name does not resolve."""
+
+_EXPECTED = (BirdError, DataplaneError, StateFileError, ValueError)
+"""Expected errors, whose messages need no source location."""
 
 
 def brief(error: object) -> str:
-    """Text of an error. One that nobody foresaw is told with its place in the code."""
+    """Format an error, truncated to MAX_CHARS. An unexpected one also gets its type and source location."""
     text = str(error)
-    if isinstance(error, Exception) and not isinstance(error, _FORESEEN) and error.__traceback__ is not None:
+    if isinstance(error, Exception) and not isinstance(error, _EXPECTED) and error.__traceback__ is not None:
         at = extract_tb(error.__traceback__)[-1]
         text = f"{type(error).__name__} in {at.name}, line {at.lineno}: {text}"
     return text if len(text) <= MAX_CHARS else f"{text[:MAX_CHARS]}..."
 
 
 class Problems:
-    """By place, such as `kernel` or `bird`."""
+    """Active problem messages, keyed by component (`where`), such as `kernel` or `bird`."""
 
     def __init__(self, log: Callable[..., None]) -> None:
         self._log = log
@@ -50,53 +52,56 @@ class Problems:
 
     @property
     def pressing(self) -> bool:
-        """Whether there is one that another try may end."""
-        return any(not place.startswith((SET_ASIDE, MEMORY, PORTS, NARROW)) for place in self._texts)
+        """Whether any active problem might be fixed by another reconcile pass."""
+        return any(not key.startswith((SET_ASIDE, MEMORY, PORTS, NARROW, ENDPOINT)) for key in self._texts)
 
     def set(self, where: str, error: object) -> None:
-        """Something is wrong there."""
+        """Record a problem, and log it if the message is new."""
         text = brief(error)
         if self._texts.get(where) != text:
             self._log("problem", where=where, what=text)
         self._texts[where] = text
 
     def say(self, where: str, text: str) -> None:
-        """Set the problem of a place; an empty text ends it."""
+        """Set a component's problem, or clear it if `text` is empty."""
         if text:
             self.set(where, text)
         else:
             self.clear(where)
 
     def contained(self, where: str) -> "Contained":
-        """Make an error in such a block a problem of that place, until the same goes well: it ends no daemon.
+        """Return a context manager that records an exception as a problem and clears the problem on success.
 
-        A daemon that ended by it would meet the same again after its restart, and do nothing else meanwhile.
+        Exiting instead would not help: the daemon would hit the same error after its restart, and do no other work.
         """
         return Contained(self, where)
 
     def clear(self, *where: str) -> None:
-        """Nothing is wrong there any more."""
-        for place in where:
-            self._texts.pop(place, None)
+        """Clear the problems of these components."""
+        for key in where:
+            self._texts.pop(key, None)
 
     def exactly(self, kind: str, texts: Mapping[str, str]) -> None:
-        """Of one kind of place, these and no others."""
+        """Replace all problems of the category `kind` with `texts`, which maps object names to messages.
+
+        Each problem is stored under the key `KIND NAME`.
+        """
         present = {f"{kind} {name}": text for name, text in texts.items()}
-        self.clear(*(place for place in self._texts.copy() if place.startswith(f"{kind} ") and place not in present))
-        for place, text in present.items():
-            self.set(place, text)
+        self.clear(*(key for key in self._texts.copy() if key.startswith(f"{kind} ") and key not in present))
+        for key, text in present.items():
+            self.set(key, text)
 
     def get(self, where: str) -> str:
-        """Problem of a place; empty if there is none."""
+        """Return a component's problem, or "" if it has none."""
         return self._texts.get(where, "")
 
     def told(self) -> tuple[str, ...]:
-        """All of them, as they are reported."""
+        """Return all problems as sorted `component: message` lines."""
         return tuple(f"{where}: {text}" for where, text in sorted(self._texts.items()))
 
 
 class Contained:
-    """A block that raises nothing but what cancels it. What follows it in the code is reached in any case."""
+    """A context manager that suppresses any `Exception` and records it as a problem. Cancellation propagates."""
 
     def __init__(self, problems: Problems, where: str) -> None:
         self._problems, self._where = problems, where

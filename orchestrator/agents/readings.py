@@ -1,4 +1,4 @@
-"""Measurements on an edge and on a gateway, for metrics: values of one instant."""
+"""Snapshots of an edge's and a gateway's measurements, for metrics."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ from fsm.fence import FenceState
 
 @dataclass(frozen=True, slots=True)
 class EdgeReadings:
-    """`probes` by gateway; `overruns`: times that the kernel's word on routes got lost and was read anew."""
+    """An edge's measurements. `probes` is keyed by gateway; `overruns` counts losses of kernel route events."""
 
     fence: FenceState
     probes: Mapping[str, ProbeState | None]
@@ -18,7 +18,10 @@ class EdgeReadings:
 
 @dataclass(frozen=True, slots=True)
 class NodeReadings:
-    """`handshakes`: Unix seconds of the last one, by the edge's name; `revived`: tunnels that were begun anew."""
+    """A gateway's tunnel measurements, for metrics.
+
+    `handshakes` maps each edge to the Unix time of its last WireGuard handshake. `revived` counts tunnel resets.
+    """
 
     handshakes: Mapping[str, float | None]
     revived: int

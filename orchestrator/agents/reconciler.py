@@ -1,75 +1,84 @@
-"""The reconciler of an agent: the kernel is read, compared with what the duties want, and made equal to that."""
+"""Reads the kernel state, compares it with the controllers' desired state and applies the difference."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from dataplane.diff import DeleteLink, DeleteRoute, DeleteRule, Op, diff
-from dataplane.errors import DataplaneError
+from dataplane.errors import Conflict, DataplaneError
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
-from orchestrator.agents.duty import Wanted
-from orchestrator.agents.kept import PATIENCE_S
+from orchestrator.agents.controller import Wanted
+from orchestrator.agents.persistence import PATIENCE_S
 
 
 class Reconciler:
-    """Compares in one turn at the kernel with moves, so with what is wanted at the moment of writing."""
+    """Brings the kernel's network configuration in line with the controllers' desired state.
+
+    It shares the lock `turn` with pool moves, so it never applies stale desired state.
+    """
 
     def __init__(
         self, kernel: LinuxKernel, turn: asyncio.Lock, wanted: Callable[[], Wanted], log: Callable[..., None]
     ) -> None:
-        self._kernel, self._turn, self._wanted, self._log = kernel, turn, wanted, log
-        self._remembered: set[str] = set()
-        """Parameters whose old values are on disk."""
-        self._ruled = False
-        """Whether this look has seen to nft already."""
-        self._remembering: tuple[asyncio.Task[None], set[str]] | None = None
+        self._kernel, self._lock, self._wanted, self._log = kernel, turn, wanted, log
+        self._saved_sysctls: set[str] = set()
+        """Sysctls whose original values are saved on disk."""
+        self._nft_done = False
+        """Whether the nft table was already reconciled in this pass."""
+        self._saving: tuple[asyncio.Task[None], set[str]] | None = None
 
     async def ensure_rules(self) -> None:
-        """Make the table of nft as wanted: at the end of a look, unless a duty wants it earlier. Raises KernelError.
+        """Reconcile the nft table. Runs at the end of a pass unless a controller calls it earlier. Raises KernelError.
 
-        Not in a turn at the kernel: it starts a program, and a move must not wait for that.
+        It does not take the kernel lock: it starts a subprocess, and a pool move must not wait for that.
         """
-        self._ruled = True
+        self._nft_done = True
         wanted = self._wanted()
         if wanted.kernel.nft is not None or wanted.whole:
             await self._kernel.nft.ensure(wanted.kernel.nft)
 
     async def converge(self) -> KernelState | None:
-        """Make all else as wanted; then what the kernel holds, None where that has to be read again.
+        """Change the kernel's network configuration to match the controllers' desired state.
 
-        What can't be done keeps nothing else back; then raises DataplaneError.
+        Returns the kernel state, or None if it must be reread. A failed operation does not block the others; the first
+        DataplaneError is raised at the end.
         """
-        ruled, self._ruled = self._ruled, False
-        troubles = await self._remember()
-        async with self._turn:
+        nft_done, self._nft_done = self._nft_done, False
+        errors = await self._save_sysctls()
+        async with self._lock:
             wanted = self._wanted()
             actual = await self.read(wanted)
-            ops = self._ops(actual, wanted)
+            try:
+                ops = self._ops(actual, wanted)
+            except Conflict as conflict:
+                errors.append(conflict)
+                wanted = _without_contested(wanted, actual)
+                ops = self._ops(actual, wanted)
             try:
                 await self._kernel.apply(ops)
             except DataplaneError:
-                troubles += await self._one_by_one(self._ops(await self.read(wanted), wanted))
-        if not ruled:
+                errors += await self._one_by_one(self._ops(await self.read(wanted), wanted))
+        if not nft_done:
             await self.ensure_rules()
-            self._ruled = False
-        if troubles:
-            raise troubles[0]
+            self._nft_done = False
+        if errors:
+            raise errors[0]
         return None if ops or not wanted.whole else replace(actual, nft=wanted.kernel.nft)
 
     async def _one_by_one(self, ops: Iterable[Op]) -> list[DataplaneError]:
-        troubles: list[DataplaneError] = []
+        errors: list[DataplaneError] = []
         for op in ops:
             try:
                 await self._kernel.apply((op,))
             except DataplaneError as error:
-                troubles.append(error)
-        return troubles
+                errors.append(error)
+        return errors
 
     async def put_back(self) -> bool:
-        """Put back what somebody took away; whether anything was missing. Raises KernelError."""
-        troubles = await self._remember()
-        async with self._turn:
+        """Restore kernel state that another program removed; return whether any was missing. Raises KernelError."""
+        errors = await self._save_sysctls()
+        async with self._lock:
             wanted = self._wanted()
             if not wanted.kernel.links:
                 return False
@@ -77,72 +86,95 @@ class Reconciler:
             missing = await self._kernel.put_back(settable, wanted.tables)
         if wanted.kernel.nft is not None:
             missing = await self._kernel.nft.ensure(wanted.kernel.nft) or missing
-        return missing or bool(troubles)
+        return missing or bool(errors)
 
     async def read(self, wanted: Wanted) -> KernelState:
-        """State of the kernel as far as it is compared, but for nft."""
+        """Read the managed kernel state, except the nft table."""
         actual = await self._kernel.netlink.read(wanted.tables)
         sysctls = self._kernel.sysctls.read(wanted.kernel.sysctls)
         return replace(actual, addresses=actual.addresses - wanted.lent, sysctls=sysctls)
 
     async def read_all(self) -> KernelState:
-        """State of the kernel as far as it is compared, with nft."""
+        """Read the managed kernel state, including the nft table."""
         return replace(await self.read(self._wanted()), nft=await self._kernel.nft.read())
 
     def _ops(self, actual: KernelState, wanted: Wanted) -> tuple[Op, ...]:
-        """Steps that are due now, without those that have to wait."""
-        there = {link.name for link in actual.links}
+        """Return the kernel operations that turn `actual` into `wanted`.
+
+        Operations on missing interfaces are left out, as are deletions of objects whose desired state may still arrive.
+        """
+        present = {link.name for link in actual.links}
         desired = wanted.kernel
-        whole = wanted.whole and all(link.name in there for link in desired.links)
-        if not whole:  # an interface that is not there is for its duty to make
+        complete = wanted.whole and all(link.name in present for link in desired.links)
+        if not complete:  # missing interfaces are created by their controllers
             desired = replace(
                 desired,
-                links=frozenset(link for link in desired.links if link.name in there),
-                addresses=frozenset(address for address in desired.addresses if address.device in there),
-                routes=frozenset(route for route in desired.routes if route.device is None or route.device in there),
+                links=frozenset(link for link in desired.links if link.name in present),
+                addresses=frozenset(address for address in desired.addresses if address.device in present),
+                routes=frozenset(route for route in desired.routes if route.device is None or route.device in present),
             )
         desired = replace(desired, sysctls=self._settable(desired.sysctls))
         ops = diff(actual, replace(desired, nft=actual.nft))
-        for op in ops if whole else ():
+        for op in ops if complete else ():
             if isinstance(op, DeleteLink):
                 self._log("tunnel removed", device=op.name)
-        return tuple(op for op in ops if not _is_premature(op, wanted.awaited, whole))
+        return tuple(op for op in ops if not _is_premature(op, wanted.awaited, complete))
 
-    # ---- parameters --------------------------------------------------------------------------------------------------
+    # ---- sysctls -----------------------------------------------------------------------------------------------------
+
+    async def release_sysctl(self, name: str) -> None:
+        """Restore the original value of a sysctl that no controller needs any more. Raises DataplaneError."""
+        self._saved_sysctls.discard(name)
+        await asyncio.wait_for(asyncio.to_thread(self._kernel.sysctls.release, name), PATIENCE_S)
 
     def _settable(self, wanted: Mapping[str, str]) -> dict[str, str]:
-        """Parameters that are as wanted, or may be set: without their old values on disk nobody could ever undo it."""
+        """Return the `wanted` sysctls that are safe to set: already correct, or with their original value saved."""
         actual = self._kernel.sysctls.read(wanted)
-        late = {name for name in actual if actual[name] != wanted[name]} - self._remembered
-        return {name: value for name, value in wanted.items() if name not in late}
+        unsaved = {name for name in actual if actual[name] != wanted[name]} - self._saved_sysctls
+        return {name: value for name, value in wanted.items() if name not in unsaved}
 
-    async def _remember(self) -> list[DataplaneError]:
-        """Bring to disk the old values of parameters that are to be set; what went wrong.
+    async def _save_sysctls(self) -> list[DataplaneError]:
+        """Save the original values of the sysctls about to change, and return any errors.
 
-        Before the turn at the kernel, which a plan may want, and with patience: only they wait for a disk that hangs.
+        Runs outside the kernel lock and with a timeout, so that a hung disk delays only sysctls, never a failover.
         """
-        if self._remembering is None:
+        if self._saving is None:
             wanted = self._wanted().kernel.sysctls
             actual = self._kernel.sysctls.read(wanted)
             names = {name for name in actual if actual[name] != wanted[name]}
-            if names <= self._remembered:
+            if names <= self._saved_sysctls:
                 return []
             writing = asyncio.create_task(asyncio.to_thread(self._kernel.sysctls.remember, wanted), name="old sysctls")
-            self._remembering = writing, names
-        writing, names = self._remembering
+            self._saving = writing, names
+        writing, names = self._saving
         if not (await asyncio.wait({writing}, timeout=PATIENCE_S))[0]:
-            return [DataplaneError(f"{', '.join(sorted(names))} not set: the disk has not taken the old values")]
-        self._remembering = None
+            return [DataplaneError(f"{', '.join(sorted(names))} not set: timed out saving the original values")]
+        self._saving = None
         try:
             writing.result()
         except DataplaneError as error:
             return [error]
-        self._remembered |= names
+        self._saved_sysctls |= names
         return []
 
 
-def _is_premature(op: Op, awaited: frozenset[str], whole: bool) -> bool:
-    """Whether it would sweep what is only not known yet."""
+def _without_contested(wanted: Wanted, actual: KernelState) -> Wanted:
+    """Return `wanted` without routes that collide with another program's, so that one pool cannot block the rest.
+
+    A conflict in a table that our rules select stays fatal: they would send packets along the foreign route.
+    """
+    selected = {rule.table for rule in wanted.kernel.rules}
+    taken = {route.key for route in actual.routes if not route.ours and route.table not in selected}
+    contested = {route for route in wanted.kernel.routes if route.key in taken}
+    kernel = replace(wanted.kernel, routes=wanted.kernel.routes - contested)
+    return replace(wanted, kernel=kernel, awaited=wanted.awaited | {route.prefix for route in contested})
+
+
+def _is_premature(op: Op, awaited: frozenset[str], complete: bool) -> bool:
+    """Return whether `op` is a deletion that must wait because the desired state for its object may still arrive.
+
+    That covers routes to the `awaited` prefixes, and any route, link or rule unless the desired state is `complete`.
+    """
     if isinstance(op, DeleteRoute) and op.route.prefix in awaited:
         return True
-    return not whole and isinstance(op, DeleteRoute | DeleteLink | DeleteRule)
+    return not complete and isinstance(op, DeleteRoute | DeleteLink | DeleteRule)

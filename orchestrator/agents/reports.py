@@ -1,4 +1,4 @@
-"""Reports of an agent, written to the store: levels, many keys in one transaction, the urgent one by itself."""
+"""Writes an agent's status reports to etcd in batches. The host's own report goes ahead of the pool reports."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -23,7 +23,7 @@ RETRY_S = 0.2
 
 
 class _Queue:
-    """Keys that are to be written, the longest waiting first."""
+    """A FIFO of keys to write, without duplicates."""
 
     def __init__(self) -> None:
         self.keys: dict[str, None] = {}
@@ -35,14 +35,13 @@ class _Queue:
 
 
 class Reports:
-    """Observations, as levels: the last value of each key is written, until the store has it.
+    """Writes the latest value of each report key under the session's lease, retrying until the store has it.
 
-    Values that are equal to what the store has are not written again. All hang on the session's lease. `urgent` is a
-    key that never waits for the others: what an edge says of its gateways, while a thousand pools report their moves.
+    Unchanged values are not rewritten. The key `urgent` never queues behind the others, so an edge's gateway health is
+    not delayed by a thousand pool reports.
 
-    A write without an answer may still be on its way, and would put an old level over a newer one. So every write is
-    guarded by the registration as it stands (`guard`), and after such a write the agent registers anew (`renew`):
-    whatever arrives later finds its guard gone.
+    A timed-out write may still arrive and overwrite a newer value. So each write is conditional on the agent's current
+    registration (`guard`), and after a timeout the agent registers again (`renew`), which makes the late write fail.
     """
 
     def __init__(
@@ -59,43 +58,43 @@ class Reports:
         self._wanted: dict[str, bytes | None] = {}
         self._written: dict[str, bytes | None] = {}
         self._written_at: dict[str, int] = {}
-        """The revisions of these: two writes of one key may be under way, and which came last the store alone knows."""
+        """The revision of each written value. It orders two concurrent writes of the same key."""
         self._hot, self._rest = _Queue(), _Queue()
 
     def set(self, key: str, value: object | None) -> None:
-        """Report this; None takes the report back."""
+        """Queue a report for writing; None deletes it."""
         data = None if value is None else encode(value)
         if self._wanted.get(key, b"") != data:
             self._wanted[key] = data
             self._queue(key)
 
     def last(self, key: str) -> bytes | None:
-        """Newest value for a key, whether the store has it already or not."""
+        """Return the latest encoded report for the etcd key `key`, even if not written yet, or None without one."""
         return self._wanted.get(key)
 
     def below(self, prefix: str) -> dict[str, bytes]:
-        """Newest values below a prefix, by the rest of the key."""
+        """Return the latest encoded reports whose etcd keys start with `prefix`, keyed by the rest of the key."""
         found = {key: data for key, data in self._wanted.items() if data is not None and key.startswith(prefix)}
         return {key.removeprefix(prefix): data for key, data in found.items()}
 
     def forget_written(self) -> None:
-        """The lease is gone, and with it all that was written under it."""
+        """Queue all reports again after the lease expired, which deleted them from the store."""
         self._written.clear()
         self._written_at.clear()
         for key in self._wanted:
             self._queue(key)
 
     async def verify(self, prefix: str) -> int:
-        """Write again what the store has otherwise than it was written below this prefix; how many keys that are.
+        """Requeue the keys under `prefix` whose stored value is not what was written, and return their number.
 
-        Raises what reads of the store raise.
+        Store read errors propagate.
         """
         before = dict(self._written)
-        there = {kv.key: kv.value for kv in (await self._store.list(prefix)).items}
+        stored = {kv.key: kv.value for kv in (await self._store.list(prefix)).items}
         changed = [
             key
             for key, data in before.items()
-            if key.startswith(prefix) and there.get(key) != data and self._written.get(key, b"") == data
+            if key.startswith(prefix) and stored.get(key) != data and self._written.get(key, b"") == data
         ]
         for key in changed:
             del self._written[key]
@@ -106,7 +105,7 @@ class Reports:
         (self._hot if key == self._urgent else self._rest).add(key)
 
     async def run(self) -> None:
-        """Write what is wanted and not written yet, for ever."""
+        """Write queued reports until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._write_all(self._hot), name="urgent reports")
             group.create_task(self._write_all(self._rest), name="other reports")
@@ -127,13 +126,13 @@ class Reports:
                         self._hot.keys.pop(key, None)
                         self._rest.keys.pop(key, None)
                     else:
-                        self._queue(key)  # it may have been written beside this, and taken for done
-                self._forget_gone(batch)
+                        self._queue(key)  # the other writer may have dequeued it meanwhile
+                self._forget_deleted(batch)
 
     def _next(self, queue: _Queue) -> list[str]:
-        """The keys of the next transaction. The urgent one takes others along that wait, and waits for none itself.
+        """Return the report keys for the next etcd transaction. An urgent report is sent with other queued ones.
 
-        So after an outage of the store the leader sees that the owner is dead, and what the edge did about it, at once.
+        After a store outage, the leader thus sees an owner's failure and the edge's failover in the same revision.
         """
         keys = list(islice(queue.keys, MAX_TXN_OPS))
         if queue is self._hot:
@@ -141,7 +140,7 @@ class Reports:
         return keys
 
     async def _write(self, due: Mapping[str, bytes | None]) -> bool:
-        """One transaction. One without an answer is written again under a new guard: twice is as good as once."""
+        """Write the reports in `due` in one idempotent etcd transaction. Returns False if it must be retried."""
         lease_id, guards = self._session.lease_id, self._guard()
         if lease_id == 0:
             return False
@@ -166,11 +165,14 @@ class Reports:
         return True
 
     async def _fence(self, guards: tuple[Guard, ...]) -> None:
-        """Void these guards, unless that was done already."""
+        """Register the agent again, so that a delayed etcd write that is conditional on `guards` fails.
+
+        Does nothing if the registration has already changed.
+        """
         if self._renew is not None and guards == self._guard():
             await self._renew()
 
-    def _forget_gone(self, batch: Mapping[str, bytes | None]) -> None:
+    def _forget_deleted(self, batch: Mapping[str, bytes | None]) -> None:
         for key, data in batch.items():
             if data is None and self._wanted.get(key, b"") is None and self._written.get(key, b"") is None:
                 self._wanted.pop(key, None)

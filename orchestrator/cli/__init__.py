@@ -1,1 +1,1 @@
-"""The command `bgplb`: a file for each noun. Heavy modules are imported by the command that needs them."""
+"""The `bgplb` command, one module per subcommand. Heavy modules are imported lazily to keep startup fast."""

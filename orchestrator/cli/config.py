@@ -1,4 +1,4 @@
-"""`bgplb config`: check a configuration file, or print one to begin with."""
+"""`bgplb config`: validate a configuration file, or print an example of one."""
 
 import enum
 from pathlib import Path
@@ -15,22 +15,23 @@ app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Check a con
 
 
 class Role(enum.StrEnum):
-    """Role of the daemon whose file it is."""
+    """Kinds of configuration file."""
 
     ORCHESTRATOR = "orchestrator"
     EDGE_AGENT = "edge-agent"
     NODE_AGENT = "node-agent"
     CLI = "cli"
     SITE = "site"
+    MANIFESTS = "manifests"
 
 
 RoleArgument = Annotated[
-    Role, typer.Argument(metavar="ROLE", help="orchestrator, edge-agent, node-agent, cli or site.")
+    Role, typer.Argument(metavar="ROLE", help="orchestrator, edge-agent, node-agent, cli, site or manifests.")
 ]
 
 
 def model_of(role: str) -> "type[BaseModel]":
-    """The model of a role's file."""
+    """Return the pydantic model that validates the configuration file of `role`, such as "edge-agent"."""
     if role == Role.ORCHESTRATOR:
         from orchestrator.config.orchestrator import OrchestratorConfig
 
@@ -66,6 +67,8 @@ def check(
     from orchestrator.config.files import load
     from orchestrator.config.problems import ConfigError
 
+    if role == Role.MANIFESTS:
+        raise typer.BadParameter("use 'bgplb manifests check' for manifests")
     try:
         load(file, model_of(role))
     except ConfigError as error:
@@ -78,9 +81,15 @@ def example(role: RoleArgument) -> None:
     """Print an example file with every setting, its meaning and its default.
 
     \b
-    Example:
+    Examples:
       bgplb config example edge-agent > /etc/bgplb/edge-agent.yaml
+      bgplb config example manifests > manifests/web.yaml
     """
     from orchestrator.config.example import example_text
 
+    if role == Role.MANIFESTS:
+        from orchestrator.intent.example import example_manifests
+
+        print(example_manifests(), end="")
+        return
     print(example_text(model_of(role), role.value), end="")

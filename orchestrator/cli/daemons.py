@@ -1,4 +1,4 @@
-"""`bgplb orchestrator`, `edge-agent`, `node-agent`: the daemons, in the foreground, for a service manager."""
+"""`bgplb orchestrator`, `edge-agent` and `node-agent`: run a daemon in the foreground."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from orchestrator.config.sections import Root
 
 CONFIG = "bgplb.config"
-"""Where an agent's command leaves the path of its configuration for its subcommand."""
+"""Key in `ctx.meta` under which an agent command passes its --config path to a subcommand."""
 
 Model = TypeVar("Model", bound="Root")
 
@@ -36,12 +36,12 @@ def orchestrator(
     config: Annotated[Path | None, _file_option("orchestrator")] = None,
     manifests: Annotated[
         Path | None,
-        typer.Option("--manifests", metavar="DIR", help="Folder of manifests; replaces the configuration's."),
+        typer.Option("--manifests", metavar="DIR", help="Folder of manifests; overrides the configuration file."),
     ] = None,
 ) -> None:
-    """Run an orchestrator: it decides which gateway owns each pool. Run three of them; one leads.
+    """Run an orchestrator: it decides which gateway owns each pool. Run three; they elect a leader.
 
-    Runs in the foreground. On SIGTERM another orchestrator takes over. Needs no root.
+    Runs in the foreground. On SIGTERM another orchestrator takes over. Does not need root.
 
     \b
     Examples:
@@ -62,8 +62,8 @@ def orchestrator(
 def edge_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("edge-agent")] = None) -> None:
     """Run an edge agent: it sends each pool's traffic to one gateway. Needs root.
 
-    Runs in the foreground. When it stops or dies, traffic goes on: routes and tunnels stay until `cleanup` removes
-    them.
+    Runs in the foreground. When it stops or dies, traffic keeps flowing: routes and tunnels stay until `cleanup`
+    removes them.
 
     \b
     Examples:
@@ -82,7 +82,7 @@ def edge_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("
 
 @edge_app.command("cleanup")
 def cleanup_edge(ctx: typer.Context) -> None:
-    """Remove everything that an edge agent set up on this machine, and restore the sysctls.
+    """Remove everything that an edge agent set up on this host, and restore the sysctls.
 
     Nothing else is touched. Stop the agent first. Afterwards this edge forwards nothing to its pools.
 
@@ -98,7 +98,7 @@ def cleanup_edge(ctx: typer.Context) -> None:
 
 @node_app.callback()
 def node_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("node-agent")] = None) -> None:
-    """Run a node agent: it makes its machine a gateway. Needs root.
+    """Run a node agent: it makes this host a gateway. Needs root.
 
     Runs in the foreground. On SIGTERM it hands its pools to a ready standby first; with `shutdown: leave` in its
     configuration it stops at once.
@@ -115,12 +115,12 @@ def node_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("
     loaded = _node_config(environment(ctx), config)
     from orchestrator import wiring
 
-    _run(wiring.run_node_agent, loaded)
+    _run(wiring.run_node_agent, loaded, (config or environment(ctx).etc / "node-agent.yaml").absolute())
 
 
 @node_app.command("cleanup")
 def cleanup_node(ctx: typer.Context) -> None:
-    """Remove everything that a node agent set up on this machine, and restore the sysctls.
+    """Remove everything that a node agent set up on this host, and restore the sysctls.
 
     Nothing else is touched. Stop the agent first.
 
@@ -151,16 +151,16 @@ def _node_config(env: Environment, path: Path | None) -> "NodeAgentConfig":
     return _load(env, path, "node-agent", NodeAgentConfig)
 
 
-def _run(daemon: Callable[[Model], int], config: Model) -> NoReturn:
-    """Run a daemon to its end. What nobody foresaw is logged with its place, and ends the process with code 1."""
+def _run(daemon: Callable[..., int], config: "Root", *arguments: object) -> NoReturn:
+    """Run a daemon and exit with its code. An unexpected exception is logged with its traceback and exits with 1."""
     from orchestrator.daemon import log
 
     log.configure(config.log.level, config.log.format, role=daemon.__name__.partition("_")[2], name=config.name)
     try:
-        code = daemon(config)
+        code = daemon(config, *arguments)
     except CliError:
         raise
-    except Exception:  # noqa: BLE001 - logged whole, and the process ends: the service manager starts it anew
+    except Exception:  # noqa: BLE001 - logged with its traceback; the service manager restarts the daemon
         log.failed()
         code = Exit.CHECK_FAILED
     raise typer.Exit(code)
@@ -168,7 +168,7 @@ def _run(daemon: Callable[[Model], int], config: Model) -> NoReturn:
 
 def _need_root(env: Environment, command: str) -> None:
     if not env.is_root():
-        text = f"{command} needs root: it makes interfaces, routes and rules; run it as root or by its service"
+        text = f"{command} needs root: it creates interfaces, routes and rules; use sudo or its systemd unit"
         raise CliError(Exit.PREREQUISITE, text)
 
 
@@ -180,5 +180,5 @@ def _load(env: Environment, path: Path | None, role: str, model: type[Model]) ->
     try:
         return load(where, model)
     except ConfigError as error:
-        hint = "" if where.exists() else f"\n'bgplb config example {role}' prints one to begin with"
+        hint = "" if where.exists() else f"\n'bgplb config example {role}' prints a template"
         raise CliError(Exit.BAD_INPUT, f"{error}{hint}") from error

@@ -1,4 +1,4 @@
-"""`bgplb doctor`: what this machine, its daemons and the cluster lack."""
+"""`bgplb doctor`: diagnose this host, its daemons and the cluster."""
 
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from orchestrator.doctor.finding import Finding
 
 HISTORY = 200
-"""Newest moves and orders of each pool in a bundle: all that is kept."""
+"""Number of history items per pool in a support bundle; enough to include all that etcd retains."""
 COLOURS = {"ok": "green", "skipped": "dim", "warn": "yellow", "FAIL": "bold red"}
 
 
@@ -32,26 +32,25 @@ def doctor(
         ),
     ] = None,
     everywhere: Annotated[
-        bool, typer.Option("--all", help="Also check all other machines, by their daemons' reports in etcd.")
+        bool, typer.Option("--all", help="Also check all other hosts, using their daemons' reports in etcd.")
     ] = False,
     bundle: Annotated[
         Path | None,
-        typer.Option(
-            "--bundle", metavar="FILE", help="Write everything that support needs into this archive (.tar.gz)."
-        ),
+        typer.Option("--bundle", metavar="FILE", help="Write a support bundle (.tar.gz)."),
     ] = None,
     output: Annotated[
         Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")
     ] = Format.TABLE,
 ) -> None:
-    """Check this machine. Each failure comes with its cure. Exit code 1 if a check fails.
+    """Check this host and suggest a fix for each failure. Exit code 1 if a check fails.
 
-    Run it as root, on any machine, also before the first start. It changes nothing. It checks each daemon that has a
+    Run it as root, on any host, even before the first start. It changes nothing. It checks each daemon that has a
     file in /etc/bgplb: configuration, certificates, clock, disk, programs, BIRD, etcd, and the daemon itself. With
-    access to a cluster it also checks bgplb's objects and MetalLB.
+    access to a cluster it also checks bgplb's objects and MetalLB. If a firewall or a route blocks traffic, it
+    prints the command to run for nftables, iptables, ufw, firewalld or Docker.
 
-    --all needs an operator's access to etcd. It also finds silent daemons, certificates that expire soon, different
-    versions, and orchestrators with different manifests.
+    --all needs an operator's access to etcd. It also finds dead daemons, certificates that expire soon, different
+    versions, orchestrators with different manifests, and every host's forward path faults.
 
     --bundle packs findings, status, history, configurations, routes, rules and journals into one archive. It contains
     addresses and names, but no key or password.
@@ -73,7 +72,7 @@ def doctor(
     failed = sum(finding.word == "FAIL" for finding in found)
     report = {"schema": 1, "failed": failed, "findings": [asdict(finding) for finding in found]}
     if bundle is not None:
-        _pack(env, bundle, report)
+        _write_bundle(env, bundle, report)
     if not structured(report, output):
         print(f"\n{failed} of {len(found)} checks failed." if failed else f"\nNone of {len(found)} checks failed.")
     if failed:
@@ -81,53 +80,56 @@ def doctor(
 
 
 def look(env: Environment, kubeconfig: Path | None, *, everywhere: bool, aloud: bool) -> "list[Finding]":
-    """Findings of all checks, each printed as soon as it is known if `aloud`."""
+    """Run the checks of `bgplb doctor` and return their findings.
+
+    With `everywhere`, the site's other hosts are checked too. With `aloud`, each finding is printed as it arrives.
+    """
     import asyncio
 
     found: list[Finding] = []
 
-    def tell(part: "Iterable[Finding]") -> None:
-        for finding in (each for each in part if each not in found):  # files may share what is wrong
+    def collect(part: "Iterable[Finding]") -> None:
+        for finding in (each for each in part if each not in found):  # several files can have the same problem
             found.append(finding)
             if aloud:
                 mark(finding.word, COLOURS[finding.word], f"{finding.part}: {finding.text}", finding.cure)
 
     async def look() -> None:
-        async for part in _parts(env, kubeconfig):
-            tell(part)
+        async for part in _run_checks(env, kubeconfig):
+            collect(part)
 
     asyncio.run(look())
     if everywhere:
-        tell(_others(env))
+        collect(_check_all_hosts(env))
     return found
 
 
-def _others(env: Environment) -> "Iterable[Finding]":
+def _check_all_hosts(env: Environment) -> "Iterable[Finding]":
     from orchestrator.cli.status import status_now
     from orchestrator.doctor.finding import skipped
-    from orchestrator.doctor.others import check_others
+    from orchestrator.doctor.members import check_others
 
     try:
         status = status_now(env, None, None, None)
     except CliError as error:
-        return [skipped("all", str(error), "run it on a machine with cli.yaml, once etcd answers")]
+        return [skipped("all", str(error), "run this on a host with cli.yaml when etcd is reachable")]
     if "machine" in status:
-        text = f"{status['instead']}: it knows itself alone"
-        return [skipped("all", text, "run it on an orchestrator's machine, or with an operator's cli.yaml")]
+        text = f"{status['instead']}, which covers this host only"
+        return [skipped("all", text, "run this on an orchestrator host, or with an operator's cli.yaml")]
     return check_others(status, env.wall_ms())
 
 
-def _pack(env: Environment, path: Path, report: dict[str, Any]) -> None:
-    """Write the archive. What can't be had is named in its place."""
+def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
+    """Write the support bundle. An item that cannot be collected is replaced by its error message."""
     import asyncio
 
-    from dataplane.host import wholefile
+    from dataplane.host import atomic_file
     from orchestrator.cli.fsm import history_now
     from orchestrator.cli.status import status_now
     from orchestrator.daemon.process import VERSION
     from orchestrator.doctor import bundle, files
 
-    print("collecting: views, the kernel's routes and rules, journals", file=sys.stderr, flush=True)
+    print("collecting status, history, routes, rules and journals", file=sys.stderr, flush=True)
     packed = {"findings.json": bundle.as_json({"version": VERSION, **report})}
     views: dict[str, Callable[[], dict[str, Any]]] = {
         "status.json": lambda: status_now(env, None, None, None),
@@ -145,65 +147,77 @@ def _pack(env: Environment, path: Path, report: dict[str, Any]) -> None:
     asyncio.run(collect())
     name = path.name.removesuffix(".gz").removesuffix(".tar").removesuffix(".tgz")
     try:
-        wholefile.write(path, bundle.archive(name, packed, env.wall_ms() // 1000), durable=False)
+        atomic_file.write(path, bundle.archive(name, packed, env.wall_ms() // 1000), durable=False)
     except OSError as error:
         raise CliError(Exit.BAD_INPUT, f"--bundle {path}: {error.strerror}") from error
     print(f"{path} has {len(packed)} files; check it before you send it", file=sys.stderr)
 
 
-async def _parts(env: Environment, kubeconfig: Path | None) -> "AsyncIterator[Iterable[Finding]]":
-    """Findings on everything, in the order in which things stand on each other."""
+async def _run_checks(env: Environment, kubeconfig: Path | None) -> "AsyncIterator[Iterable[Finding]]":
+    """Run the checks of this host, etcd, the daemons and Kubernetes, and yield the findings of each.
+
+    They run in dependency order, so that root causes come first.
+    """
     from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
     from orchestrator.config.sections import Root
-    from orchestrator.doctor import files, machine, store
+    from orchestrator.doctor import etcd_exposure, files, host, network, store
     from orchestrator.doctor.finding import Word, fail
 
-    configurations, said = files.read_configurations(env.etc)
-    if not said and kubeconfig is None:
-        cure = f"bgplb config example cli > {env.etc}/cli.yaml, and the same for each daemon that is to run here"
-        said.append(fail("configuration", f"{env.etc} has no file of bgplb", cure))
-    yield said
-    yield machine.check_clock()
-    asked = list[object]()
+    configurations, findings = files.read_configurations(env.etc)
+    if not findings and kubeconfig is None:
+        fix = f"bgplb config example cli > {env.etc}/cli.yaml, and the same for each daemon that is to run here"
+        findings.append(fail("configuration", f"{env.etc} has no bgplb configuration", fix))
+    yield findings
+    yield host.check_clock()
+    checked = list[object]()
     for role, config in configurations.items():
         login = list(files.check_login(role, config, env.wall_ms()))
         yield login
-        if config.etcd not in asked and not any(finding.word in (Word.FAIL, Word.SKIPPED) for finding in login):
-            asked.append(config.etcd)
-            yield await store.check_etcd(config.etcd, env.open_store, env.clock, env.wall_ms())
+        if config.etcd not in checked and not any(finding.word in (Word.FAIL, Word.SKIPPED) for finding in login):
+            checked.append(config.etcd)
+            health = await store.check_etcd(config.etcd, env.open_store, env.clock, env.wall_ms())
+            # Each login is tested, but a healthy cluster is reported once.
+            repeated = config.etcd.endpoints in checked
+            checked.append(config.etcd.endpoints)
+            yield [each for each in health if not repeated or each.word != Word.OK]
+            if config.etcd.endpoints[0].startswith("https:") and all(each.word != Word.FAIL for each in health):
+                yield await etcd_exposure.check_exposure(role, config.etcd, env.clock)
+            yield await network.check_etcd_ports(config.etcd)
         if isinstance(config, Root):
-            async for part in _of_daemon(role, config):
+            async for part in _check_daemon(role, config):
                 yield part
-    decides = configurations.get("orchestrator")
-    cluster = decides.kubernetes if isinstance(decides, OrchestratorConfig) else None
+    orchestrator = configurations.get("orchestrator")
+    cluster = orchestrator.kubernetes if isinstance(orchestrator, OrchestratorConfig) else None
     if kubeconfig is not None or cluster is not None:
-        yield await _of_cluster(env, kubeconfig, cluster or Kubernetes())
+        yield await _check_cluster(env, kubeconfig, cluster or Kubernetes())
 
 
-async def _of_daemon(role: str, config: "Root") -> "AsyncIterator[Iterable[Finding]]":
+async def _check_daemon(role: str, config: "Root") -> "AsyncIterator[Iterable[Finding]]":
     from orchestrator.config.node_agent import NodeAgentConfig
     from orchestrator.config.sections import Agent
-    from orchestrator.doctor import daemons, machine
+    from orchestrator.doctor import daemons, host, network
 
-    yield machine.check_disk(config)
+    yield host.check_disk(config)
     if isinstance(config, Agent):
-        yield machine.check_programs(config)
+        yield host.check_programs(config)
         yield await daemons.check_bird(config)
+        yield network.check_networkd()
+        yield await network.check_unreadable_rules(config)
     if isinstance(config, NodeAgentConfig):
-        yield await machine.check_gateway(config)
+        yield await host.check_gateway(config)
     yield await daemons.check_daemon(role, config)
 
 
-async def _of_cluster(env: Environment, kubeconfig: Path | None, settings: "Kubernetes") -> "Iterable[Finding]":
+async def _check_cluster(env: Environment, kubeconfig: Path | None, settings: "Kubernetes") -> "Iterable[Finding]":
     from orchestrator.doctor.finding import fail
 
     try:
         from orchestrator.doctor.cluster import check_cluster
         from orchestrator.kube.client import Api
     except ImportError as error:
-        cure = "install all packages of requirements-run.lock, see docs/by-hand.md"
-        return [fail("cluster", f"{error.name} is not installed", cure)]
-    api = Api(kubeconfig or settings.kubeconfig)
+        fix = "install all packages of requirements-run.lock, see docs/install.md"
+        return [fail("cluster", f"{error.name} is not installed", fix)]
+    api = Api(kubeconfig or settings.kubeconfig, settings.api_group)
     try:
         return await check_cluster(api, env.clock, settings.metallb_namespace)
     finally:

@@ -1,4 +1,4 @@
-"""`bgplb egress`: by which way tenants leave, and another one for those whose way is gone for good."""
+"""`bgplb egress`: show egress policies, reassign one, or forget a decommissioned compute node."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -8,6 +8,7 @@ import typer
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment, with_store
 from orchestrator.cli.output import Format, structured, table
 from orchestrator.cli.requests import ask_leader
+from orchestrator.status.history import day
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
@@ -28,7 +29,7 @@ def status(
     ),
     config: ConfigOption = None,
 ) -> None:
-    """Show each NetworkGateway (way out) with the gateway that serves it, and each policy.
+    """Show each NetworkGateway with the gateway that serves it, and each policy with its state.
 
     \b
     Examples:
@@ -54,55 +55,86 @@ def reassign(
 ) -> None:
     """Give a policy another NetworkGateway. Its tenants get another public address.
 
-    All their connections break, so use this only if the old NetworkGateway is gone for good. If only a gateway failed,
+    All their connections break, so use this only if the old NetworkGateway will not return. If only a gateway failed,
     do nothing: another gateway has taken over.
 
     \b
     Examples:
-      bgplb egress reassign team-a/internet --to egress-2 --reason "egress-1 is given up" --dry-run
-      bgplb egress reassign team-a/internet --to egress-2 --reason "egress-1 is given up"
+      bgplb egress reassign team-a/internet --to egress-2 --reason "egress-1 is retired" --dry-run
+      bgplb egress reassign team-a/internet --to egress-2 --reason "egress-1 is retired"
     """
     namespace, slash, name = policy.partition("/")
     if not (namespace and slash and name):
         raise typer.BadParameter(f"{policy!r} is not NAMESPACE/NAME")
     if dry_run:
-        _tell_broken(environment(ctx), config, policy, to)
+        _show_impact(environment(ctx), config, policy, to)
         return
     print(ask_leader(environment(ctx), config, "egress-reassign", f"{namespace}.{name}", reason, to))
 
 
-def _tell_broken(env: Environment, config: Path | None, policy: str, to: str) -> None:
+@app.command()
+def forget(
+    ctx: typer.Context,
+    node: Annotated[str, typer.Argument(metavar="NODE", help="The compute node.")],
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")],
+    config: ConfigOption = None,
+) -> None:
+    """Stop waiting for a decommissioned compute node, and free its inner addresses.
+
+    Until then its policies stay NodeSilent or Terminating. Power the node off or run `bgplb node-agent cleanup` on it
+    first, because other tenants will get these addresses. The request is refused while the node's agent reports.
+
+    \b
+    Example:
+      bgplb egress forget node-7 --reason "decommissioned"
+    """
+    print(ask_leader(environment(ctx), config, "egress-forget", node, reason, None))
+
+
+def _show_impact(env: Environment, config: Path | None, policy: str, to: str) -> None:
     found = _read(env, config)
     ours = next((each for each in found["policies"] if each["policy"] == policy), None)
     if ours is None:
         raise CliError(Exit.NOT_FOUND, f"there is no policy {policy}; 'bgplb egress status' lists all")
-    ways_out = [each["way_out"] for each in found["ways_out"]]
-    if to not in ways_out:
-        raise CliError(Exit.NOT_FOUND, f"there is no NetworkGateway {to}; there is {', '.join(ways_out) or 'none'}")
+    gateways = [each["way_out"] for each in found["ways_out"]]
+    if to not in gateways:
+        raise CliError(Exit.NOT_FOUND, f"there is no NetworkGateway {to}; there is {', '.join(gateways) or 'none'}")
     nodes = ours["nodes"] if ours["way_out"] != to else []
     print(f"breaks the connections of tenants on {len(nodes)} nodes{': ' if nodes else ''}{', '.join(nodes)}")
 
 
-def show(found: dict[str, Any]) -> None:
-    """Ways out, and below them the policies."""
-    _show(found["ways_out"], "way_out address state gateway standby policies", "no way out: there is no NetworkGateway")
+def show(found: dict[str, Any], *, wide: bool = False) -> None:
+    """Print tables of the NetworkGateways and egress policies, then the reason for each policy not ActiveHealthy."""
+    _show(found["ways_out"], "way_out address state gateway standby policies", "no NetworkGateway with egress")
     print()
-    _show(found["policies"], "policy vpc attachment way_out nodes", "no policies")
+    rows = [each | {"inner": [a for found in each["inner"].values() for a in found]} for each in found["policies"]]
+    _show(rows, "policy vpc attachment way_out nodes state" + (" pool gateway inner" if wide else ""), "no policies")
+    for each in rows:
+        if each.get("state") not in (None, "ActiveHealthy"):
+            print(f"{each['policy']}: {each['message']}")
+
+
+def show_history(entries: list[dict[str, Any]]) -> None:
+    """Print a policy's transitions, one per line."""
+    rows = [[e["at"] and day(e), e["to"], e["event"], e["network_gateway"], e["cause"]] for e in entries]
+    table(["WHEN (UTC)", "STATE", "EVENT", "NETWORKGATEWAY", "WHY"], rows, "no transitions yet")
 
 
 def _show(found: list[dict[str, Any]], columns: str, empty: str) -> None:
     names = columns.split()
-    table([name.upper().replace("_", " ") for name in names], [[each[name] for name in names] for each in found], empty)
+    headings = ["NETWORKGATEWAY" if name == "way_out" else name.upper() for name in names]
+    table(headings, [[each.get(name) for name in names] for each in found], empty)
 
 
 def _read(env: Environment, config: Path | None) -> dict[str, Any]:
     async def read(store: "Store", cli: "CliConfig") -> dict[str, Any]:
-        from orchestrator.status.reading import Reader
-        from orchestrator.status.tenants import leaving
+        from orchestrator.status.egress import leaving, node_prefixes
+        from orchestrator.status.records import Reader
         from orchestrator.store.keys import Keys
 
         keys = Keys(cli.etcd.prefix)
-        below = [(await store.list(prefix)).items for prefix in (keys.specs_prefix, keys.machines_prefix)]
+        prefixes = (keys.specs_prefix, keys.machines_prefix, *node_prefixes(keys))
+        below = [(await store.list(prefix)).items for prefix in prefixes]
         reader = Reader({kv.key: kv for items in below for kv in items}, keys)
         found = leaving(reader)
         return found | ({"problems": reader.problems} if reader.problems else {})

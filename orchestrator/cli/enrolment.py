@@ -1,4 +1,4 @@
-"""`bgplb node-agent enrol` and `bgplb etcd enroller`: nodes of a cluster get their certificates by themselves."""
+"""`bgplb node-agent enrol` and `bgplb etcd enroller`: automatic etcd certificates for Kubernetes nodes."""
 
 from collections.abc import Coroutine
 from pathlib import Path
@@ -10,16 +10,21 @@ from orchestrator.cli.environment import ETC, CliError, ConfigOption, Exit, cli_
 
 KubeconfigOption = Annotated[
     Path | None,
-    typer.Option("--kubeconfig", metavar="FILE", help="Log-in at the API server. Default: the pod's own account."),
+    typer.Option("--kubeconfig", metavar="FILE", help="Kubeconfig file. Default: the pod's service account."),
 ]
+GroupOption = Annotated[
+    str, typer.Option("--api-group", envvar="BGPLB_API_GROUP", metavar="DOMAIN", help="API group of bgplb's CRDs.")
+]
+_GROUP = "networking.example.net"
 
 
 def enrol(
     node: Annotated[str, typer.Option("--node", envvar="NODE_NAME", metavar="NAME", help="This node's name.")],
     folder: Annotated[Path, typer.Option("--folder", metavar="DIR", help="Folder for key and certificates.")] = ETC,
     kubeconfig: KubeconfigOption = None,
+    group: GroupOption = _GROUP,
 ) -> None:
-    """Get this node's certificate for etcd from the cluster, and renew it in time.
+    """Get this node's certificate for etcd from the cluster, and renew it before it expires.
 
     Runs in a pod on each gateway, until SIGTERM. It writes etcd.key, etcd.pem and ca.pem; name these files in the
     section `etcd` of node-agent.yaml. The key never leaves the node.
@@ -30,19 +35,18 @@ def enrol(
     """
     from orchestrator.wiring import enrolment
 
-    _run("enrolment", node, enrolment.enrol(node, folder, kubeconfig))
+    _run("enrolment", node, enrolment.enrol(node, folder, kubeconfig, group))
 
 
 def enroller(
     ctx: typer.Context,
-    authority: Annotated[
-        Path, typer.Option("--ca-key", metavar="FILE", help="Private key of the authority that `etcd.ca` names.")
-    ],
+    authority: Annotated[Path, typer.Option("--ca-key", metavar="FILE", help="Private key of the CA in `etcd.ca`.")],
     namespace: Annotated[
         str, typer.Option("--namespace", metavar="NAME", help="Namespace of the pods that ask for certificates.")
     ] = "bgplb-nodes",
     kubeconfig: KubeconfigOption = None,
     config: ConfigOption = None,
+    group: GroupOption = _GROUP,
 ) -> None:
     """Issue certificates and etcd users to the gateways of a cluster. Runs until SIGTERM.
 
@@ -55,10 +59,10 @@ def enroller(
     """
     section = cli_config(environment(ctx), config)
     if section.etcd.ca is None:
-        raise CliError(Exit.BAD_INPUT, "etcd.ca: needed here: the certificate that signs those of nodes")
+        raise CliError(Exit.BAD_INPUT, "etcd.ca: required: the CA certificate that signs node certificates")
     from orchestrator.wiring import enrolment
 
-    _run("enroller", namespace, enrolment.enroller(section, authority, namespace, kubeconfig))
+    _run("enroller", namespace, enrolment.enroller(section, authority, namespace, kubeconfig, group))
 
 
 def _run(role: str, name: str, main: Coroutine[Any, Any, int]) -> NoReturn:

@@ -1,4 +1,4 @@
-"""The outside of a command, in one value that a test replaces: store, clock, who asks."""
+"""Provides what all CLI commands share: injectable dependencies, exit codes, and access to etcd and daemon sockets."""
 
 import enum
 import os
@@ -21,11 +21,11 @@ T = TypeVar("T")
 ETC = Path("/etc/bgplb")
 RUN = Path("/run/bgplb")
 DEFAULT_FILES = ("cli.yaml", "orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml")
-"""Where the store's address is looked for, in this order, unless it is given."""
+"""Configuration files searched, in order, for the etcd settings when --config is not given."""
 
 
 class Exit(enum.IntEnum):
-    """Exit codes; 2, for wrong usage, is the command line parser's own."""
+    """Exit codes. Code 2 (usage error) comes from the argument parser."""
 
     DONE = 0
     CHECK_FAILED = 1
@@ -38,7 +38,7 @@ class Exit(enum.IntEnum):
 
 
 class CliError(Exception):
-    """A command that ends without having done what it was asked: one sentence, and what to do next."""
+    """An expected failure, printed without a traceback. The message should say what to do next."""
 
     def __init__(self, code: Exit, text: str) -> None:
         self.code = code
@@ -46,17 +46,17 @@ class CliError(Exception):
 
 
 def silence_grpc() -> None:
-    """Before its first import: it writes dozens of lines on what is told in one sentence."""
+    """Turn off gRPC's own logging, which duplicates our error messages. Call before importing grpc."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 
 def open_etcd(etcd: "Etcd", clock: Clock) -> "Store":
-    """The real store. Raises CliError when a file that `etcd` names cannot be read. Call it in a running loop."""
+    """Open the etcd store from within a running event loop. Raises CliError if a credential file is unreadable."""
     silence_grpc()
-    from orchestrator.store.opening import as_daemon, open_store
+    from orchestrator.store.connect import as_daemon, open_store
 
     try:
-        with as_daemon("orchestrator", etcd):  # on its machine root may have no log-in but that
+        with as_daemon("orchestrator", etcd):  # root may be using the orchestrator's credentials
             return open_store(etcd, clock)
     except OSError as error:
         text = f"{error.filename}: cannot be read: {error.strerror}; it is named in the section etcd"
@@ -86,7 +86,7 @@ def _wall_ms() -> int:
 
 @dataclass(frozen=True)
 class Environment:
-    """The outside of a command. `wall_ms` is for records that people read, never for a decision."""
+    """A command's external dependencies, replaceable in tests. `wall_ms` is for timestamps, never for timeouts."""
 
     open_store: Callable[["Etcd", Clock], "Store"] = open_etcd
     clock: Clock = field(default_factory=_clock)
@@ -98,7 +98,7 @@ class Environment:
 
 
 def environment(ctx: typer.Context) -> Environment:
-    """The environment of this run; a test hands its own to the runner as `obj`."""
+    """Return the `Environment` that a test passed as `obj`, or the real one."""
     found = ctx.find_object(Environment)
     return found if found is not None else Environment()
 
@@ -117,18 +117,18 @@ ConfigOption = Annotated[
 SocketOption = Annotated[
     Path | None,
     typer.Option(
-        "--socket", metavar="PATH", help="Ask this daemon's socket, such as /run/bgplb/NAME.sock, instead of etcd."
+        "--socket", metavar="PATH", help="Query this daemon's socket, such as /run/bgplb/NAME.sock, instead of etcd."
     ),
 ]
 
 
 def default_file(env: Environment) -> Path | None:
-    """The file that says where the store is, unless one is given."""
+    """Return the configuration file to use without --config: the first of DEFAULT_FILES in `env.etc`, or None."""
     return next((env.etc / name for name in DEFAULT_FILES if (env.etc / name).is_file()), None)
 
 
 def cli_config(env: Environment, path: Path | None) -> "CliConfig":
-    """The configuration of a command. Raises CliError with every problem of the file."""
+    """Load the CLI configuration, or the `etcd` section of a daemon's. Raises CliError listing every problem."""
     from orchestrator.config.cli import CliConfig
     from orchestrator.config.files import load
     from orchestrator.config.problems import ConfigError
@@ -156,10 +156,18 @@ def cli_config(env: Environment, path: Path | None) -> "CliConfig":
         raise CliError(Exit.BAD_INPUT, str(error)) from error
 
 
-def with_store(env: Environment, path: Path | None, action: Callable[["Store", "CliConfig"], Awaitable[T]]) -> T:
-    """Run `action` with the store open. What the store raises becomes a CliError."""
+def with_store(
+    env: Environment, path: Path | None, action: Callable[["Store", "CliConfig"], Awaitable[T]], *, check: bool = True
+) -> T:
+    """Connect to the etcd named in the configuration file `path`, run `action` on it, and return the result.
+
+    Store errors are raised as CliError. Data in a newer format than this version supports is refused before `action`
+    runs; with `check` off, `action` must call `check_format` itself.
+    """
     import asyncio
 
+    from orchestrator.store.generation import check_format
+    from orchestrator.store.keys import Keys
     from orchestrator.store.port import StoreError, Unavailable
     from orchestrator.store.records import RecordError
 
@@ -168,6 +176,8 @@ def with_store(env: Environment, path: Path | None, action: Callable[["Store", "
     async def run() -> T:
         store = env.open_store(config.etcd, env.clock)
         try:
+            if check:
+                await check_format(store, Keys(config.etcd.prefix))
             return await action(store, config)
         except Unavailable as error:
             from orchestrator.store.etcd_faults import tls_fault
@@ -188,8 +198,8 @@ def with_store(env: Environment, path: Path | None, action: Callable[["Store", "
 
 
 def ask_socket(path: Path, request: dict[str, object], timeout_s: float = 5.0) -> dict[str, Any]:
-    """The answer of a daemon's admin socket. Raises CliError."""
-    from orchestrator.daemon.asking import AdminError, CommandRefused, ask
+    """Send a request to a daemon's admin socket and return the response. Raises CliError."""
+    from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
 
     try:
         answer = ask(path, request, timeout_s)
@@ -198,5 +208,5 @@ def ask_socket(path: Path, request: dict[str, object], timeout_s: float = 5.0) -
     except CommandRefused as error:
         raise CliError(Exit.REFUSED, f"{path}: {error}") from error
     if not isinstance(answer, dict):
-        raise CliError(Exit.UNREACHABLE, f"{path}: an answer that is no object; is it a socket of bgplb?")
+        raise CliError(Exit.UNREACHABLE, f"{path}: the response is not a JSON object; is this a bgplb socket?")
     return answer

@@ -1,4 +1,4 @@
-"""`bgplb etcd`: users and roles in etcd, so that each daemon may write only what is its own."""
+"""`bgplb etcd`: create etcd users and roles that restrict each daemon to its own keys."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -18,6 +18,8 @@ from orchestrator.cli.environment import (
     environment,
     silence_grpc,
 )
+from orchestrator.cli.etcd_prepare import prepare
+from orchestrator.status.units import count
 
 if TYPE_CHECKING:
     from orchestrator.config.sections import Etcd
@@ -32,7 +34,7 @@ app = typer.Typer(
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """Names of those who shall have a user."""
+    """The daemons and operators that need an etcd user."""
 
     orchestrators: Sequence[str]
     edges: Sequence[str]
@@ -41,7 +43,7 @@ class Names:
 
 
 def names_option(option: str, who: str) -> typer.models.OptionInfo:
-    """An option for names of one kind of user."""
+    """Build a repeatable NAME option; `who` is its help text."""
     found: typer.models.OptionInfo = typer.Option(option, metavar="NAME", help=f"{who}. May be repeated.")
     return found
 
@@ -52,7 +54,7 @@ def bootstrap_auth(
     orchestrators: Annotated[list[str] | None, names_option("--orchestrator", "An orchestrator, by its `name`")] = None,
     edges: Annotated[list[str] | None, names_option("--edge", "An edge agent, by its `name`")] = None,
     nodes: Annotated[list[str] | None, names_option("--node", "A node agent, by its `name`")] = None,
-    operators: Annotated[list[str] | None, names_option("--operator", "A person who uses the other commands")] = None,
+    operators: Annotated[list[str] | None, names_option("--operator", "An operator who uses the CLI")] = None,
     passwords: Annotated[
         Path | None,
         typer.Option(
@@ -70,7 +72,7 @@ def bootstrap_auth(
     """Create users and roles in etcd. It is safe to run again.
 
     The users are bgplb-orchestrator-NAME, bgplb-edge-NAME, bgplb-node-NAME, bgplb-operator-NAME, and etcd's own root.
-    An agent may write its reports and read its orders. An operator may read everything and write requests. An
+    An agent may write its reports and read its desired state. An operator may read everything and write requests. An
     orchestrator writes the rest. Users that you don't name are kept.
 
     Once access control is on, the section `etcd` of the configuration must log in as root.
@@ -87,10 +89,11 @@ def bootstrap_auth(
 
 
 app.command("enroller")(enroller)
+app.command("prepare")(prepare)
 
 
 def principals(prefix: str, names: Names) -> "list[Principal]":
-    """Users that there shall be. Raises CliError for a name that no daemon can have."""
+    """Return the etcd users and their permissions for `names`. Raises CliError for an invalid name."""
     from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE
     from orchestrator.store import auth
     from orchestrator.store.keys import Keys
@@ -111,7 +114,7 @@ def principals(prefix: str, names: Names) -> "list[Principal]":
 
 
 def _passwords(folder: Path | None) -> dict[str, str]:
-    """Password by user. Raises CliError when a file may be read by others, is empty, or names no user of ours."""
+    """Read one password file per user. Raises CliError if a file is empty, readable by others, or misnamed."""
     from orchestrator.store.auth import OWN, ROOT
     from orchestrator.store.secret_files import read_password
 
@@ -119,9 +122,9 @@ def _passwords(folder: Path | None) -> dict[str, str]:
         return {}
     try:
         files = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
-        strange = [path.name for path in files if path.name != ROOT and not path.name.startswith(OWN)]
-        if strange:
-            text = f"{folder}: {', '.join(strange)}: no user has this name; name each file after its user"
+        unknown = [path.name for path in files if path.name != ROOT and not path.name.startswith(OWN)]
+        if unknown:
+            text = f"{folder}: {', '.join(unknown)}: no user has this name; name each file after its user"
             raise CliError(Exit.BAD_INPUT, text)
         return {path.name: read_password(path) for path in files}
     except OSError as error:
@@ -131,12 +134,12 @@ def _passwords(folder: Path | None) -> dict[str, str]:
 def bootstrap(
     env: Environment, section: "Etcd", principals: "Sequence[Principal]", passwords: dict[str, str], enable: bool
 ) -> list[str]:
-    """Do it; what was done, a line each. Raises CliError."""
+    """Create or update etcd users and roles, and return a description of each change. Raises CliError."""
     silence_grpc()
     from orchestrator.store import auth
+    from orchestrator.store.connect import read_tls
     from orchestrator.store.etcd_auth import EtcdAuth
     from orchestrator.store.etcd_faults import tls_fault
-    from orchestrator.store.opening import read_tls
     from orchestrator.store.port import Refused, StoreError, Unavailable
     from orchestrator.store.secret_files import read_password
 
@@ -149,7 +152,7 @@ def bootstrap(
         try:
             found = await access.read()
             _refuse_lock_out(section, principals, found, passwords)
-            new = {user: word for user, word in passwords.items() if not await access.accepts(user, word)}
+            new = {user: password for user, password in passwords.items() if not await access.accepts(user, password)}
             done = []
             for step in auth.steps(found, principals, new, enable=enable):
                 await access.do(step, passwords)
@@ -174,7 +177,7 @@ def bootstrap(
 def _refuse_lock_out(
     section: "Etcd", principals: "Sequence[Principal]", found: "Found", passwords: dict[str, str]
 ) -> None:
-    """Without TLS nobody can show a certificate: a user who is made without a password could never log in."""
+    """Refuse to create a user without a password over plain HTTP, where it could never authenticate."""
     from orchestrator.store.auth import ROOT
 
     if section.endpoints[0].startswith("https:"):
@@ -183,7 +186,7 @@ def _refuse_lock_out(
     without = [user for user in users if user not in found.users and user not in passwords]
     if without:
         text = (
-            f"no password for {', '.join(without)}, and over http nobody can show a certificate: "
+            f"no password for {', '.join(without)}, and client certificates do not work over http: "
             "give --passwords a folder with a file for each user, or use https endpoints"
         )
         raise CliError(Exit.BAD_INPUT, text)
@@ -192,6 +195,6 @@ def _refuse_lock_out(
 def _report(done: list[str], section: "Etcd") -> None:
     for line in done:
         print(line)
-    print(f"{len(done)} steps done" if done else "nothing to do")
+    print(f"{count(len(done), 'change')} applied" if done else "nothing to do")
     if section.endpoints[0].startswith("http:"):
         print("warning: the endpoints are http: passwords cross the network unencrypted")

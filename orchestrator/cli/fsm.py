@@ -1,4 +1,4 @@
-"""`bgplb fsm`: the machines themselves: where each stands and how it came there."""
+"""`bgplb fsm`: the state, history and transition tables of pools and egress policies."""
 
 import enum
 from pathlib import Path
@@ -16,22 +16,33 @@ from orchestrator.cli.environment import (
     environment,
 )
 from orchestrator.cli.output import age, edge_texts, structured, table
-from orchestrator.cli.sources import look
-from orchestrator.status.stories import order, told
+from orchestrator.cli.sources import look, require_readable
+from orchestrator.status.history import order, told
 
 if TYPE_CHECKING:
+    from fsm.table import Table
     from orchestrator.config.cli import CliConfig
     from orchestrator.store.port import KeyValue, Store
 
 app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
-    help="Show the pools' state machines, their history, and the table of all states.",
+    help="Show the state machines of pools and egress policies, their history, and their tables.",
 )
 
 
+WHOLE_HISTORY = 200
+
+
+class MachineKind(enum.StrEnum):
+    """The state machines that `bgplb fsm` can show: that of a pool, and that of an egress policy."""
+
+    POOL = "pool"
+    EGRESS_POLICY = "egress-policy"
+
+
 class DumpFormat(enum.StrEnum):
-    """Formats of a dump."""
+    """The output formats of `bgplb fsm dump`."""
 
     TABLE = "table"
     WIDE = "wide"
@@ -44,7 +55,9 @@ class DumpFormat(enum.StrEnum):
 @app.command()
 def dump(
     ctx: typer.Context,
-    pool: Annotated[str | None, typer.Argument(metavar="POOL", help="Show only this pool.")] = None,
+    pool: Annotated[
+        str | None, typer.Argument(metavar="POOL|NAMESPACE/NAME", help="Show only this pool or egress policy.")
+    ] = None,
     output: Annotated[
         DumpFormat,
         typer.Option("--output", "-o", metavar="FORMAT", help="table, wide, json, yaml, mermaid or dot."),
@@ -52,7 +65,11 @@ def dump(
     history: Annotated[
         int,
         typer.Option(
-            "--history", metavar="N", min=0, max=200, help="Also show the newest N moves and orders, with every step."
+            "--history",
+            metavar="N",
+            min=0,
+            max=200,
+            help="Also show the newest N moves and requests; for a policy, N transitions.",
         ),
     ] = 0,
     config: ConfigOption = None,
@@ -60,64 +77,120 @@ def dump(
 ) -> None:
     """Show each pool's state, owner, epoch, plan and evidence.
 
-    If etcd does not answer, the command asks the daemons on this machine. The formats mermaid and dot draw all states,
+    If etcd does not answer, the command asks the daemons on this host. The formats mermaid and dot draw all states,
     with the current ones filled.
 
-    With tenants, the output also lists NetworkGateways and policies; they have the state of their pool.
+    NetworkGateways and egress policies are listed below the pools. NAMESPACE/NAME selects one policy, whose history
+    then includes the failovers of its pool.
 
     \b
     Examples:
       bgplb fsm dump
       bgplb fsm dump external-ip-pool-1 --history 10
+      bgplb fsm dump team-a/internet --history 10
       bgplb fsm dump -o json --history 200 > case.json
       bgplb fsm dump -o dot | dot -Tsvg > now.svg
       bgplb fsm dump --socket /run/bgplb/orch-2.sock
     """
     env = environment(ctx)
-    found = history_now(env, history, pool, config, socket)
+    if pool is not None and "/" in pool:
+        _dump_policy(read_policy(env, pool, history, config, socket), output)
+        return
+    found = require_readable(history_now(env, history, pool, config, socket), pool)
     machines: list[dict[str, Any]] = found["machines"]
     if pool is not None:
         machines = found["machines"] = [machine for machine in machines if machine["name"] == pool]
-    if pool is not None and not machines:
+        if "deleted" in found:
+            found["deleted"] = [each for each in found["deleted"] if each["name"] == pool]
+    if pool is not None and not machines and not found.get("deleted"):
         raise CliError(Exit.NOT_FOUND, f"there is no pool '{pool}'; 'bgplb fsm dump' lists all")
     if output in (DumpFormat.MERMAID, DumpFormat.DOT):
-        _draw(output, machines)
+        _draw(output, MachineKind.POOL, machines)
     elif not structured(found, output):
         _show(found, wide=output is DumpFormat.WIDE)
+
+
+def read_policy(
+    env: Environment, name: str, newest: int, config: Path | None = None, socket: Path | None = None
+) -> dict[str, Any]:
+    """Return the `fsm dump` document reduced to one egress policy, named as NAMESPACE/NAME. Raises CliError.
+
+    The policy's history has its last `newest` transitions, including those caused by failovers of its pool.
+    """
+    from orchestrator.status.egress_history import merged
+
+    found = history_now(env, WHOLE_HISTORY if newest else 0, None, config, socket)
+    if "machine" in found:
+        raise CliError(Exit.UNREACHABLE, "an agent does not know the state of policies; ask etcd or an orchestrator")
+    policy = next((each for each in found.get("policies", ()) if each["policy"] == name), None)
+    if policy is None:
+        raise CliError(Exit.NOT_FOUND, f"there is no policy '{name}'; 'bgplb egress status' lists all")
+    if "state" not in policy:
+        raise CliError(Exit.UNREACHABLE, "this orchestrator is too old to report the state of policies; upgrade it")
+    policy["history"] = merged(policy, found["machines"])[-newest:]
+    found.pop("orders", None)
+    gateways = [each for each in found["ways_out"] if each["way_out"] == policy["way_out"]]
+    return found | {"machines": [], "ways_out": gateways, "policies": [policy]}
+
+
+def _dump_policy(found: dict[str, Any], output: DumpFormat) -> None:
+    if output in (DumpFormat.MERMAID, DumpFormat.DOT):
+        _draw(output, MachineKind.EGRESS_POLICY, found["policies"])
+    elif not structured(found, output):
+        _show_source(found)
+        egress.show(found, wide=output is DumpFormat.WIDE)
+        if history := found["policies"][0]["history"]:
+            print()
+            egress.show_history(history)
 
 
 def history_now(
     env: Environment, newest: int, pool: str | None = None, config: Path | None = None, socket: Path | None = None
 ) -> dict[str, Any]:
-    """Every machine with its newest moves and orders. Raises CliError."""
+    """Fetch the `fsm dump` document from etcd or a local daemon. Raises CliError.
+
+    It has each pool's state and last `newest` moves, and the last `newest` operator requests.
+    """
     request = {"cmd": "dump", "history": newest}
     return look(env, config, socket, request, lambda store, cli: _read(env, store, cli, pool, newest))
 
 
 @app.command("table")
-def show_table() -> None:
-    """Print all states of a pool with their deadlines, transitions, and ignored events.
+def show_table(
+    kind: Annotated[
+        MachineKind, typer.Option("--kind", metavar="KIND", help="pool or egress-policy.")
+    ] = MachineKind.POOL,
+) -> None:
+    """Print a state machine's states, deadlines, transitions and ignored events.
 
     \b
-    Example:
+    Examples:
       bgplb fsm table | less
+      bgplb fsm table --kind egress-policy
     """
     from fsm.diagram import markdown_table
+
+    print(markdown_table(_table(kind)), end="")
+
+
+def _table(kind: MachineKind) -> "Table[Any]":
+    from fsm.policy.table import POLICY
     from fsm.pool import POOL
 
-    print(markdown_table(POOL), end="")
+    return POOL if kind is MachineKind.POOL else POLICY
 
 
 def read_dump(env: Environment, config: Path | None, history: int) -> dict[str, Any]:
-    """Every machine with its newest `history` moves and orders, from the store."""
+    """Fetch the `fsm dump` document for all pools, with the last `history` moves of each. Raises CliError."""
     request = {"cmd": "dump", "history": history}
     return look(env, config, None, request, lambda store, cli: _read(env, store, cli, None, history))
 
 
 async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | None, history: int) -> dict[str, Any]:
-    from fsm.places import MachinePlace
+    from fsm.places import MachinePlace, SpecPlace
     from orchestrator.status import view
-    from orchestrator.store.keys import Keys
+    from orchestrator.status.egress import node_prefixes
+    from orchestrator.store.keys import DELETED_POOL_KIND, EGRESS_POLICY_KIND, Keys
 
     keys = Keys(cli.etcd.prefix)
     began = env.clock.now()
@@ -130,31 +203,41 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | 
             items |= {kv.key: kv for kv in entries.items}
     for prefix in (keys.specs_prefix, *([keys.requests_prefix] if history else [])):
         items |= {kv.key: kv for kv in (await store.list(prefix)).items}
+    if any(key.startswith(f"{keys.specs_prefix}{EGRESS_POLICY_KIND}/") for key in items):
+        for prefix in node_prefixes(keys):
+            items |= {kv.key: kv for kv in (await store.list(prefix)).items}
+    tombstones = keys.below(SpecPlace, DELETED_POOL_KIND)
+    deleted = {key.removeprefix(tombstones).rpartition(".")[0] for key in items if key.startswith(tombstones)}
+    for name in deleted if history else ():
+        if name and pool in (None, name):
+            items |= {kv.key: kv for kv in (await store.list(keys.history_prefix("pool", name))).items}
     age_ms = round((env.clock.now() - began) * 1000)
     return view.dump(items, keys, revision=snapshot.revision, age_ms=age_ms, history=history, pool=pool)
 
 
-def _draw(output: DumpFormat, machines: list[dict[str, Any]]) -> None:
+def _draw(output: DumpFormat, kind: MachineKind, machines: list[dict[str, Any]]) -> None:
     from fsm import diagram
-    from fsm.pool import POOL
 
-    states = {machine["state"] for machine in machines} & set(POOL.states)
+    states = {machine["state"] for machine in machines} & set(_table(kind).states)
     draw = diagram.mermaid if output is DumpFormat.MERMAID else diagram.dot
-    print(draw(POOL, states), end="")
+    print(draw(_table(kind), states), end="")
 
 
-def _show(found: dict[str, Any], *, wide: bool) -> None:
+def _show_source(found: dict[str, Any]) -> None:
     if "instead" in found:
         print(f"{found['instead']}\n")
     if "machine" not in found:
         print(f"store revision {found['revision']}, seen {age(found['age_ms'])} ago\n")
+
+
+def _show(found: dict[str, Any], *, wide: bool) -> None:
+    _show_source(found)
     columns = ["NAME", "STATE", "OWNER", "TARGET", "EPOCH", "PLAN"]
     if wide:
         columns += ["SINCE", "CAUSE", "CONDITIONS", "EDGES", "EVIDENCE"]
     rows = []
     for machine in found["machines"]:
-        called = machine["name"] if machine["type"] == "pool" else f"{machine['type']} {machine['name']}"
-        row: list[object] = [called, *(machine[key] for key in ("state", "owner", "target", "epoch"))]
+        row: list[object] = [machine[key] for key in ("name", "state", "owner", "target", "epoch")]
         row.append([f"{step['target']}@{step['epoch']}" for step in machine["plan"]])
         if wide:
             row += [machine["since"], machine["cause"]]
@@ -165,13 +248,16 @@ def _show(found: dict[str, Any], *, wide: bool) -> None:
     table(columns, rows, "no pools")
     if found.get("ways_out") or found.get("policies"):
         print()
-        egress.show(found)
+        egress.show(found, wide=wide)
     for machine in found["machines"]:
         if machine["history"]:
             print(
                 "", f"{machine['type']}/{machine['name']}, times in UTC", *told(machine["history"], wide=wide), sep="\n"
             )
+    for pool in found.get("deleted", ()):
+        title = f"pool/{pool['name']} (deleted, history kept until {pool['kept_until'][:10]}), times in UTC"
+        print("", title, *told(pool["history"], wide=wide), sep="\n")
     if found.get("orders"):
-        print("\norders, times in UTC", *map(order, found["orders"]), sep="\n")
+        print("\nrequests, times in UTC", *map(order, found["orders"]), sep="\n")
     for problem in found.get("problems", []):
         print(f"problem: {problem}")

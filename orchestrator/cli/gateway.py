@@ -1,22 +1,18 @@
-"""`bgplb gateway`: take a gateway out of service and back."""
+"""`bgplb gateway`: take a gateway out of service and back, or remove it."""
 
-import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from orchestrator.cli.emptying import wait_until_empty
-from orchestrator.cli.environment import ConfigOption, environment, with_store
+from orchestrator.cli.drain_progress import await_empty
+from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.cli.gateway_remove import remove
 from orchestrator.cli.requests import ask_leader
-
-if TYPE_CHECKING:
-    from orchestrator.config.cli import CliConfig
-    from orchestrator.store.port import Store
 
 app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
-    help="Take a gateway out of service for maintenance, and back.",
+    help="Take a gateway out of service for maintenance, or remove it.",
 )
 
 Gateway = Annotated[str, typer.Argument(metavar="GATEWAY", help="Name of the gateway.")]
@@ -32,17 +28,17 @@ def drain(
         bool, typer.Option("--wait/--no-wait", help="Wait until the gateway carries nothing, or return at once.")
     ] = True,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="How long to wait at most.")
+        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait.")
     ] = 60.0,
     config: ConfigOption = None,
 ) -> None:
     """Move every pool off a gateway, and wait until it carries nothing.
 
     Each pool moves without packet loss as soon as another gateway is ready. The drained gateway gets no pool until you
-    undrain it, unless no other gateway answers at all.
+    undrain it, unless no other gateway is reachable.
 
-    Reboot only after the line "GATEWAY carries nothing: safe to reboot". Exit code 7: time ran out, and the gateway
-    still carries the pools that are listed. The drain goes on; run the command again to wait longer.
+    Reboot only after the line "GATEWAY carries nothing: safe to reboot". Exit code 7: timed out, and the gateway
+    still carries the pools that are listed. The drain continues; run the command again to wait longer.
 
     \b
     Examples:
@@ -51,28 +47,20 @@ def drain(
     """
     env = environment(ctx)
     print(ask_leader(env, config, "gateway-drain", gateway, reason), flush=True)
-    if not wait:
-        return
-
-    async def empty(store: "Store", cli: "CliConfig") -> None:
-        from orchestrator.store.keys import Keys
-
-        await wait_until_empty(env, store, Keys(cli.etcd.prefix), gateway, timeout_s, _progress)
-
-    with_store(env, config, empty)
-    print(f"{gateway} carries nothing: safe to reboot")
-
-
-def _progress(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
+    if wait:
+        await_empty(env, config, gateway, timeout_s)
+        print(f"{gateway} carries nothing: safe to reboot")
 
 
 @app.command()
 def undrain(ctx: typer.Context, gateway: Gateway, reason: ReasonOption, config: ConfigOption = None) -> None:
-    """Let a drained gateway carry pools again. They move back by themselves only with `failover.preempt`.
+    """Let a drained gateway carry pools again. They move back automatically only with `failover.preempt`.
 
     \b
     Example:
       bgplb gateway undrain gw-a --reason "disks are in"
     """
     print(ask_leader(environment(ctx), config, "gateway-undrain", gateway, reason))
+
+
+app.command()(remove)

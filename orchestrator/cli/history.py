@@ -1,4 +1,4 @@
-"""`bgplb history`: what happened, a line for each move; one of them explained; the record held against the rules."""
+"""`bgplb history`: list past pool moves, explain the last one, or check them against the state machine's invariants."""
 
 import json
 from pathlib import Path
@@ -6,15 +6,16 @@ from typing import Annotated, Any
 
 import typer
 
+from orchestrator.cli.egress import show_history
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
-from orchestrator.cli.fsm import read_dump
+from orchestrator.cli.fsm import read_dump, read_policy
 from orchestrator.cli.output import Format, structured, table
 from orchestrator.cli.status import status_now
-from orchestrator.status.stories import day, summaries
+from orchestrator.status.history import day, summaries
 
 app = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
 NEWEST = 200
-"""Moves and orders of each pool: all that the store keeps."""
+"""History entries that etcd keeps per pool."""
 SHOWN = 20
 OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")]
 
@@ -27,18 +28,29 @@ def recent(
     ] = SHOWN,
     output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
+    policy: Annotated[
+        str | None, typer.Option("--policy", metavar="NAMESPACE/NAME", help="List this egress policy's transitions.")
+    ] = None,
 ) -> None:
-    """List past moves and orders, the newest last, each with its reason and the length of the outage.
+    """List past moves and requests, the newest last, each with its reason and the length of the outage.
+
+    A deleted pool stays in the list for 30 days, with what deleted it.
 
     \b
     Examples:
       bgplb history
+      bgplb history --policy team-a/internet
       bgplb history explain
       bgplb history -o json | jq '.stories[] | select(.outage_ms)'
     """
     if ctx.invoked_subcommand is not None:
         return
-    found = _stories(environment(ctx), config)[-newest:]
+    if policy is not None:
+        entries = read_policy(environment(ctx), policy, newest, config)["policies"][0]["history"]
+        if not structured({"schema": 1, "policy": policy, "transitions": entries}, output):
+            show_history(entries)
+        return
+    found = _summaries(environment(ctx), config)[-newest:]
     if not structured({"schema": 1, "stories": found}, output):
         rows = [[day(each), each["machine"], each["what"], _outage(each["outage_ms"]), each["why"]] for each in found]
         table(["WHEN (UTC)", "POOL", "WHAT", "OUT", "WHY"], rows, "nothing has happened yet")
@@ -50,7 +62,7 @@ def explain(
     pool: Annotated[str | None, typer.Argument(metavar="POOL", help="Explain the last move of this pool.")] = None,
     config: ConfigOption = None,
 ) -> None:
-    """Explain the last move: when, why, and how long the outage was. Also each step, and whether all is well now.
+    """Explain the last move: when, why, and how long the outage was. Also shows each step and the current status.
 
     The output is a short incident report.
 
@@ -58,14 +70,14 @@ def explain(
     Example:
       bgplb history explain external-ip-pool-1
     """
-    moves = [each for each in _stories(environment(ctx), config) if each["moved"] and pool in (None, each["machine"])]
+    moves = [each for each in _summaries(environment(ctx), config) if each["moved"] and pool in (None, each["machine"])]
     if not moves:
         who = "no pool has" if pool is None else f"pool {pool!r} has not"
         raise CliError(Exit.NOT_FOUND, f"{who} moved yet")
     last = moves[-1]
     out = _outage(last["outage_ms"])
     print(f"{last['machine']} moved from {last['what'].replace(' -> ', ' to ')} on {day(last)} UTC.")
-    print(f"Clients were without answers for {out}." if out else "No client was without answers, as far as was seen.")
+    print(f"Clients got no replies for {out}." if out else "No outage was observed.")
     print(f"Why    {last['why']}")
     steps = [f"{name.replace('_', ' ')} {ms:.1f} ms" for name, ms in last["phases_ms"].items() if name != OUTAGE]
     print(f"Steps  {' | '.join(steps) or 'not measured'}")
@@ -76,11 +88,11 @@ def explain(
 OUTAGE = "outage_estimate"
 
 
-def _stories(env: Environment, config: Path | None) -> list[dict[str, Any]]:
+def _summaries(env: Environment, config: Path | None) -> list[dict[str, Any]]:
     dump = read_dump(env, config, NEWEST)
     if "machine" in dump:
         raise CliError(Exit.UNREACHABLE, f"{dump['instead']}; only etcd has the history")
-    return summaries(dump["machines"])
+    return summaries([*dump.get("deleted", ()), *dump["machines"]])
 
 
 def _outage(outage_ms: float | None) -> str:
@@ -97,9 +109,9 @@ def check(
     output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
 ) -> None:
-    """Check a history for faults of bgplb. These are: two owners in one epoch, an epoch that falls, an impossible step.
+    """Check the pools' history for two owners in one epoch, a decreasing epoch, or an impossible transition.
 
-    Exit code 1 if there is a fault. Please report it, with the file.
+    Exit code 1 if it finds one. That is a bug in bgplb: please report it, with the file.
 
     \b
     Examples:
@@ -109,7 +121,7 @@ def check(
     from pydantic import ValidationError
 
     from orchestrator.config.problems import problems_of
-    from orchestrator.status import recorded
+    from orchestrator.status import history_check
 
     if live == (file is not None):
         raise typer.BadParameter("give either a FILE or --live")
@@ -117,14 +129,14 @@ def check(
     if live and "machine" in dump:
         raise CliError(Exit.UNREACHABLE, f"{dump['instead']}; only etcd has the history")
     try:
-        histories = recorded.read(dump)
+        histories = history_check.read(dump)
     except ValidationError as error:
-        text = "\n".join(str(problem) for problem in problems_of(error, recorded.Dump, where))
+        text = "\n".join(str(problem) for problem in problems_of(error, history_check.Dump, where))
         raise CliError(Exit.BAD_INPUT, text) from error
-    violations = recorded.violations(histories)
+    violations = history_check.violations(histories)
     steps = sum(len(entries) for entries in histories.values())
-    told = {"schema": 1, "machines": len(histories), "transitions": steps, "violations": violations}
-    if not structured(told, output):
+    result = {"schema": 1, "machines": len(histories), "transitions": steps, "violations": violations}
+    if not structured(result, output):
         print(*violations, f"machines {len(histories)}, transitions {steps}, violations {len(violations)}", sep="\n")
     if violations:
         raise typer.Exit(Exit.CHECK_FAILED)

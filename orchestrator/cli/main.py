@@ -1,11 +1,11 @@
-"""The entry point: all commands, their plug-ins, and the one place where an error becomes a sentence and a code."""
+"""CLI entry point: loads commands and plug-ins lazily, and turns errors into messages and exit codes."""
 
 import os
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
@@ -13,9 +13,12 @@ from typer.core import TyperGroup
 from orchestrator.cli.environment import CliError, Exit
 
 COMMANDS = {
+    "init": "orchestrator.cli.init:init",
+    "join": "orchestrator.cli.join:join",
     "orchestrator": "orchestrator.cli.daemons:orchestrator",
     "edge-agent": "orchestrator.cli.daemons:edge_app",
     "node-agent": "orchestrator.cli.daemons:node_app",
+    "expose": "orchestrator.cli.expose.command:app",
     "status": "orchestrator.cli.status:status",
     "doctor": "orchestrator.cli.doctor:doctor",
     "fsm": "orchestrator.cli.fsm:app",
@@ -28,68 +31,79 @@ COMMANDS = {
     "store": "orchestrator.cli.store:app",
     "etcd": "orchestrator.cli.etcd:app",
     "site": "orchestrator.cli.site:app",
+    "token": "orchestrator.cli.token:app",
+    "renew": "orchestrator.cli.renew:renew",
+    "reset": "orchestrator.cli.reset:reset",
     "pki": "orchestrator.cli.pki:app",
+    "verify": "orchestrator.cli.verify.command:app",
     "version": "orchestrator.cli.version:version",
 }
-"""Our own commands in their order, each with its module and its name there."""
+"""Built-in commands in help order, as "module:attribute"."""
 
 PLUGINS = "bgplb.cli"
-"""Entry point group: a name, and the typer application that is added under it."""
+"""Entry point group for extra commands. Each entry maps a command name to a typer application."""
 
 COMPLETE = "_BGPLB_COMPLETE"
-"""Variable by which a shell asks what may come next."""
+"""Environment variable that the shell sets to request completions."""
 
 SHORT = {
+    "init": "Make this host the server of a new site.",
+    "join": "Make this host a gateway of a server.",
     "orchestrator": "Run an orchestrator: it decides which gateway owns each pool.",
     "edge-agent": "Run an edge agent: it sends each pool to one gateway.",
-    "node-agent": "Run a node agent: it makes its machine a gateway.",
-    "status": "Show whether all is well, and what the next failure will do.",
-    "doctor": "Check this machine or all machines, and suggest cures.",
+    "node-agent": "Run a node agent: it makes this host a gateway.",
+    "expose": "Forward public ports to a service behind the gateways.",
+    "status": "Show overall health, and what the next failure will do.",
+    "doctor": "Check this host or all hosts, and suggest fixes.",
     "fsm": "Show each pool's state machine and its history.",
     "history": "List past failovers and their reasons.",
     "pool": "Move a pool without packet loss, or pause its failover.",
-    "gateway": "Take a gateway out of service for maintenance, and back.",
+    "gateway": "Take a gateway out of service for maintenance, or remove it.",
     "egress": "Show how tenants reach the internet.",
     "manifests": "Check or apply a folder of manifests.",
     "config": "Check a configuration file, or print an example.",
     "store": "Accept an etcd that was emptied, restored or replaced.",
     "etcd": "Create users and roles in etcd.",
-    "site": "Set up all machines from one description.",
+    "site": "Set up all hosts from one site file.",
+    "token": "Create, list and revoke join tokens.",
+    "renew": "Renew this host's certificates.",
+    "reset": "Undo 'init' or 'join' on this host.",
     "pki": "Create and renew certificates for etcd.",
     "version": "Print the versions of bgplb, Python and the kernel.",
-    "lab": "Try failovers in a small network on this machine.",
+    "lab": "Try failovers in a small network on this host.",
     "verify": "Test a pool's traffic, or its failover.",
 }
-"""Commands in their order, each in a line. To load the plug-ins for that would take longer than all the rest."""
+"""One-line help for each command, duplicated here so that `bgplb --help` does not have to import them."""
 
 HELP = """Keep every public address pool on exactly one live gateway, and move it when that gateway fails.
 
 Three commands run daemons: `orchestrator` decides, `edge-agent` runs on the edge router, `node-agent` on each gateway.
-All other commands show something, or ask the leading orchestrator for a change.
+Most other commands display state or send a request to the leader.
 
 \b
 First steps:
-  bgplb site apply site.yaml           set up all machines from one description
+  bgplb init                           set up a server, and print the command that joins a gateway
+  bgplb site apply site.yaml           set up all hosts from one site file
   bgplb config example cli             print an example configuration
   bgplb manifests check DIR            check a folder of manifests
-  bgplb status                         is all well, and which gateway owns which pool?
-  bgplb doctor                         find out what is wrong with this machine
+  bgplb status                         show health and the owner of each pool
+  bgplb doctor                         find out what is wrong with this host
   bgplb history explain                explain the last failover
   bgplb pool drain POOL --reason WHY   move a pool without packet loss
 
 \b
 Exit codes:
-  0 done              3 bad input     6 refused in the current state
+  0 success            3 bad input     6 refused in the current state
   1 a check failed    4 not found     7 timed out
-  2 wrong usage       5 store or daemon unreachable
+  2 usage error       5 store or daemon unreachable
                                       8 a prerequisite is missing (not root, package, kernel feature)
 """
 
 
 def _plugins() -> dict[str, str]:
-    """Commands that packages bring, written as ours are: the files in which packages name their entry points are INI.
+    """Return the plug-in commands as name to "module:attribute".
 
-    importlib.metadata knows them too, and takes longer for it than all the rest of `bgplb --help`.
+    Parses entry_points.txt directly, because importlib.metadata would more than double the run time of `bgplb --help`.
     """
     from configparser import RawConfigParser
 
@@ -100,24 +114,40 @@ def _plugins() -> dict[str, str]:
     return dict(found[PLUGINS]) if PLUGINS in found else {}
 
 
-def _load(place: str) -> Any:
-    module, _, name = place.partition(":")
+def _load(target: str) -> Any:
+    module, _, name = target.partition(":")
     return getattr(import_module(module), name)
 
 
+def _load_plugin(name: str, target: str) -> Any:
+    try:
+        return _load(target)
+    except ImportError as error:
+        text = f"the plug-in '{name}' ({target}) cannot be loaded: {error}; reinstall it"
+        raise CliError(Exit.PREREQUISITE, text) from error
+
+
+def plugin_hook(plugin: str, hook: str) -> Any:
+    """Return the function `hook` from the module of a plug-in's entry point; None if the plug-in is not installed."""
+    target = _plugins().get(plugin)
+    return None if target is None else _load_plugin(plugin, f"{target.partition(':')[0]}:{hook}")
+
+
 def _command(name: str) -> Any:
-    """A command of ours, which is a function or an application of typer."""
+    """Load a built-in command, which may be a function or a typer application."""
     loaded = _load(COMMANDS[name])
-    above = typer.Typer(rich_markup_mode=None)
+    if name == "verify":  # released as a standalone application, with typer's completion options
+        return typer.main.get_command(loaded)
+    parent = typer.Typer(rich_markup_mode=None)
     if isinstance(loaded, typer.Typer):
-        above.add_typer(loaded, name=name)
+        parent.add_typer(loaded, name=name)
     else:
-        above.command(name)(loaded)
-    return typer.main.get_group(above).commands[name]
+        parent.command(name)(loaded)
+    return typer.main.get_group(parent).commands[name]
 
 
 class Commands(Mapping[str, Any]):
-    """Our own commands by name. Each is loaded when it is asked for: all together take longer than most of them run."""
+    """Lazy mapping of the built-in commands. Importing all of them would take longer than most take to run."""
 
     def __getitem__(self, name: str) -> Any:
         return _command(name)
@@ -130,14 +160,14 @@ class Commands(Mapping[str, Any]):
 
 
 class Root(TyperGroup):
-    """Commands that end in a CliError end in its sentence on standard error and its code."""
+    """The top-level command group, with lazy loading and plug-ins."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         self.commands = Commands()  # type: ignore[assignment]
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command."""
+        """Run the command. On CliError, print the message to stderr and exit with its code."""
         try:
             return super().invoke(ctx)
         except CliError as error:
@@ -146,32 +176,28 @@ class Root(TyperGroup):
             raise typer.Exit(error.code) from error
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """A command by name; a plug-in is loaded only when it is asked for."""
+        """Look up a built-in command, then a plug-in."""
         found = super().get_command(ctx, cmd_name)
         if found is None:
             found = self._plugin(cmd_name)
         return found
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """All names, plug-ins last."""
+        """Return the names of all subcommands: the built-in ones first, then those from plug-ins."""
         return [*COMMANDS, *sorted(_plugins().keys() - COMMANDS.keys())]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """The list in the help. A plug-in that nobody here knows has to be loaded, and speaks for itself."""
+        """Write the command list of --help. Only plug-ins missing from SHORT are imported."""
         names = self.list_commands(ctx)
         rows = [(name, SHORT.get(name) or self.get_command(ctx, name).get_short_help_str(60)) for name in names]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
 
     def _plugin(self, name: str) -> Any:
-        place = _plugins().get(name)
-        if place is None:
+        target = _plugins().get(name)
+        if target is None:
             return None
-        try:
-            command = typer.main.get_command(_load(place))
-        except ImportError as error:
-            text = f"the plug-in '{name}' ({place}) cannot be loaded: {error}; install it anew"
-            raise CliError(Exit.PREREQUISITE, text) from error
+        command = typer.main.get_command(_load_plugin(name, target))
         command.name = name
         return command
 
@@ -187,21 +213,33 @@ app = typer.Typer(
 )
 
 
+def _print_version(requested: bool) -> None:
+    if requested:
+        from orchestrator.version import build_version
+
+        print(f"bgplb {build_version()}")
+        raise typer.Exit
+
+
 @app.callback()
-def _root() -> None:
-    """Without it typer sees no commands here: they are not loaded yet."""
+def _root(
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
+    ] = False,
+) -> None:
+    """Make typer treat the application as a group, although no command is registered yet."""
 
 
 def main() -> None:
-    """Run the command line. Whatever goes wrong, a person gets a sentence; BGPLB_TRACEBACK=1 shows where."""
-    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")  # we have none, and to look for them takes a while
+    """Run the CLI. Unexpected errors print one line, or a traceback with BGPLB_TRACEBACK=1."""
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")  # none are used, and discovery is slow
     if COMPLETE in os.environ:
         from typer.completion import get_completion_inspect_parameters
 
-        get_completion_inspect_parameters()  # makes the shells known, which `add_completion` would with two options
+        get_completion_inspect_parameters()  # registers the shells without the options of `add_completion`
     try:
         app(prog_name="bgplb")
-    except Exception as error:  # the last door: what nobody foresaw ends the process here
+    except Exception as error:  # last-resort handler
         if os.environ.get("BGPLB_TRACEBACK"):
             raise
         text = " ".join(str(error).split()) or "no text"

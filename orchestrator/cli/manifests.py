@@ -1,8 +1,10 @@
-"""`bgplb manifests`: check the folder that states the intent, and see it accepted."""
+"""`bgplb manifests`: validate manifests, and wait until the leader has applied them."""
 
+import os
 import sys
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from contextlib import nullcontext
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -21,16 +23,17 @@ from orchestrator.cli.requests import ask_leader
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
-    from orchestrator.intent.reading import Intent
+    from orchestrator.intent.loader import Intent
     from orchestrator.store.port import Store
 
 ACCEPT_TIMEOUT_S = 10.0
 POLL_S = 0.2
+STDIN = Path("-")
 
 app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
-    help="Check a folder of manifests (*.yaml and *.yml), or wait until it is in force.",
+    help="Check manifests (YAML or JSON), or wait until a folder of them is in force.",
 )
 
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="The folder.")]
@@ -38,40 +41,69 @@ Folder = Annotated[Path, typer.Argument(metavar="DIR", help="The folder.")]
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """How a folder differs from what the leader has accepted: objects as KIND/NAME, changed ones with their fields."""
+    """The differences between a manifest folder and the objects that the leader has stored in etcd.
+
+    Objects are named KIND/NAME. `changed` also lists the differing fields, and `missing` objects are only in etcd.
+    """
 
     new: tuple[str, ...]
     changed: Mapping[str, tuple[str, ...]]
     missing: tuple[str, ...]
+    retained: tuple[str, ...] = ()
+    """One message for each object in force that only a skipped file defines. Such an object is not `missing`."""
 
     def show(self) -> None:
-        """Print a line for each object, and below a changed one a line for each field."""
+        """Print one line per new (+), changed (~), missing (-) or retained (!) object, and one per changed field."""
         for name in self.new:
             print(f"+ {name}")
         for name, fields in self.changed.items():
             print("\n    ".join([f"~ {name}", *fields]))
         for name in self.missing:
             print(f"- {name}")
+        for message in self.retained:
+            print(f"! {message}")
 
 
 @app.command()
-def check(ctx: typer.Context, directory: Folder, config: ConfigOption = None) -> None:
-    """Check a folder, and list all errors. Changes nothing.
+def check(
+    ctx: typer.Context,
+    directory: Annotated[Path, typer.Argument(metavar="PATH", help="A folder, a file, or - for standard input.")],
+    config: ConfigOption = None,
+    strict: Annotated[bool, typer.Option("--strict", help="Fail if an object is only in a skipped file.")] = False,
+) -> None:
+    """Check manifests, and list all errors and everything that is skipped. Changes nothing.
 
-    If etcd answers, the command also compares the folder with what is in force: + new, ~ changed, - missing in the
-    folder.
+    If etcd answers, the command also compares them with what is in force: + new, ~ changed, - missing in the folder,
+    ! kept because it is in a skipped file. Exits with 3 if there is an error.
 
     \b
-    Example:
+    Examples:
       bgplb manifests check /etc/bgplb/manifests
+      bgplb manifests check pool.yaml
+      bgplb config example manifests | bgplb manifests check -
     """
-    env, intent = environment(ctx), _read(directory)
-    pools, groups = len(intent.pools), len(intent.edge_gateways)
-    print(f"{directory}: good: {pools} EIPPool, {groups} EdgeGateway", flush=True)
+    from orchestrator.config.yaml_text import escaped
+
+    whole = directory != STDIN and os.path.isdir(directory)  # noqa: PTH112 - Path.is_dir raises if access is denied
+    name = "standard input" if directory == STDIN else escaped(str(directory))
+    env, intent = environment(ctx), _read(directory) if whole else _read_file(directory, name)
+    counts = f"{len(intent.pools)} EIPPool, {len(intent.edge_gateways)} EdgeGateway"
+    if intent.network_gateways or intent.egress_policies:
+        counts += f", {len(intent.network_gateways)} NetworkGateway, {len(intent.egress_policies)} NetworkEgressPolicy"
+    unapplied = [
+        escaped(f"{'/'.join(who)} is not applied, because {file} is skipped")
+        for who, file in sorted(intent.retained().items())
+    ]
+    if strict and unapplied:
+        raise CliError(Exit.BAD_INPUT, "\n".join(unapplied))
+    for line in unapplied:
+        print(f"warning: {line}", file=sys.stderr)
+    print(f"{name}: good: {counts}", flush=True)
     if config is None and not any((env.etc / name).is_file() for name in DEFAULT_FILES):
-        return  # where manifests are only written, nobody knows of any etcd
+        return  # no etcd is configured on this host
     try:
-        with_store(env, config, lambda store, cli: compare(store, cli, intent)).show()
+        difference = with_store(env, config, lambda store, cli: compare(store, cli, intent))
+        (difference if whole else replace(difference, missing=())).show()
     except CliError as error:
         if error.code != Exit.UNREACHABLE:
             raise
@@ -92,7 +124,8 @@ def apply(
 
     DIR must be the folder that the orchestrators read (`manifests` in their configuration). The leader applies new and
     changed objects by itself. It deletes an object only if it saw the removal from the folder. Objects that were
-    removed while no leader ran are listed, with exit code 6; --prune deletes them.
+    removed while no leader ran are listed, with exit code 6; --prune deletes them. An object that is still in a skipped
+    file, such as one in a subfolder, is never deleted; the exit code is 6 then, too.
 
     \b
     Examples:
@@ -106,6 +139,8 @@ def apply(
     if before.missing and prune:
         print(ask_leader(env, config, "prune", "intent", reason))
     left = with_store(env, config, lambda store, cli: _wait(env, store, cli, intent, pruned=prune))
+    if left.retained:
+        raise CliError(Exit.REFUSED, "\n".join(left.retained))
     if left.new or left.changed:
         names_left = ", ".join((*left.new, *left.changed))
         text = (
@@ -125,15 +160,35 @@ def apply(
 def _read(directory: Path) -> "Intent":
     from orchestrator.intent.folder import read_now
 
-    intent = read_now(directory)
+    return _valid(read_now(directory))
+
+
+def _read_file(path: Path, name: str) -> "Intent":
+    from orchestrator.config.yaml_text import MAX_BYTES
+    from orchestrator.intent.loader import read_single
+
+    try:
+        with nullcontext(sys.stdin.buffer) if path == STDIN else path.open("rb") as stream:
+            data = stream.read(MAX_BYTES + 1)
+    except OSError as error:
+        raise CliError(Exit.BAD_INPUT, f"{name}: cannot be read: {error.strerror}") from error
+    return _valid(read_single(name, data))
+
+
+def _valid(intent: "Intent") -> "Intent":
+    """Print the manifest loader's non-fatal warnings and return the parsed manifests. Raises CliError if invalid."""
+    for note in intent.notes:
+        print(f"note: {note}", flush=True)
     if not intent.ok:
         raise CliError(Exit.BAD_INPUT, "\n".join(str(problem) for problem in intent.problems))
     return intent
 
 
 async def compare(store: "Store", cli: "CliConfig", intent: "Intent") -> Difference:
-    """The difference between an intent and what is accepted. What is being deleted counts as gone already."""
+    """Return how the parsed manifests (`intent`) differ from the specs in etcd. Deleted specs count as absent."""
     from fsm.records import EdgeGatewaySpec, PoolSpec
+    from orchestrator.config.yaml_text import escaped
+    from orchestrator.intent.skipped import RETAINED
     from orchestrator.store.keys import EDGE_GATEWAY_KIND, POOL_KIND, Keys
     from orchestrator.store.records import decode
 
@@ -149,6 +204,8 @@ async def compare(store: "Store", cli: "CliConfig", intent: "Intent") -> Differe
             accepted[f"{EDGE_GATEWAY_KIND}/{group.name}"] = group.stated()
     wanted: dict[str, PoolSpec | EdgeGatewaySpec] = {f"{POOL_KIND}/{pool.name}": pool for pool in intent.pools}
     wanted |= {f"{EDGE_GATEWAY_KIND}/{group.name}": group for group in intent.edge_gateways}
+    stored = {kv.key.removeprefix(keys.specs_prefix) for kv in (await store.list(keys.specs_prefix)).items}
+    retained = {name: file for who, file in intent.retained().items() if (name := "/".join(who)) in stored}
     return Difference(
         new=tuple(sorted(set(wanted) - set(accepted))),
         changed={
@@ -156,12 +213,13 @@ async def compare(store: "Store", cli: "CliConfig", intent: "Intent") -> Differe
             for name in sorted(set(wanted) & set(accepted))
             if wanted[name] != accepted[name]
         },
-        missing=tuple(sorted(set(accepted) - set(wanted))),
+        missing=tuple(sorted(set(accepted) - set(wanted) - set(retained))),
+        retained=tuple(escaped(f"{file}: {name}: {RETAINED}") for name, file in sorted(retained.items())),
     )
 
 
 def _fields(before: object, after: object) -> tuple[str, ...]:
-    """Fields that differ, by the names that the records have."""
+    """Return a `field: old -> new` line for each field that differs between two versions of a spec."""
     from fsm.wording import shown
 
     there, wanted = asdict(before), asdict(after)  # type: ignore[call-overload]
@@ -173,7 +231,7 @@ def _fields(before: object, after: object) -> tuple[str, ...]:
 
 
 async def _wait(env: Environment, store: "Store", cli: "CliConfig", intent: "Intent", *, pruned: bool) -> Difference:
-    """The rest of the difference when it is gone, or when nobody has taken it up in time."""
+    """Poll until the specs in etcd match the manifests or ACCEPT_TIMEOUT_S passes, and return what still differs."""
     until = env.clock.now() + ACCEPT_TIMEOUT_S
     while True:
         left = await compare(store, cli, intent)

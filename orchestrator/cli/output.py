@@ -1,4 +1,4 @@
-"""How a command shows what it found."""
+"""Terminal output helpers: tables, colours, JSON and YAML."""
 
 import enum
 import json
@@ -8,9 +8,11 @@ from typing import Any
 
 import typer
 
+from orchestrator.status.units import duration
+
 
 class Format(enum.StrEnum):
-    """Formats of a view."""
+    """Values of --output."""
 
     TABLE = "table"
     JSON = "json"
@@ -19,7 +21,7 @@ class Format(enum.StrEnum):
 
 
 def structured(data: Any, format_: str) -> bool:
-    """Print data as JSON or YAML if that is the format; says whether it did."""
+    """Print `data` and return True if the format is JSON or YAML; otherwise return False."""
     if format_ == "json":
         print(json.dumps(data, indent=2, ensure_ascii=False))
         return True
@@ -32,7 +34,7 @@ def structured(data: Any, format_: str) -> bool:
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[object]], empty: str) -> None:
-    """Print a table; `empty` is said where there are no rows. No cell is ever cut or folded: a name can be copied."""
+    """Print a table, or `empty` if there are no rows. Cells are never truncated or wrapped, so they can be copied."""
     if not rows:
         print(empty)
         return
@@ -47,7 +49,7 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[object]], empty: str) 
 
 
 def paint(text: str, style: str) -> str:
-    """The text in a colour, which may be "bold", "dim" or "bold COLOUR"; as it is where no terminal reads."""
+    """Style text if stdout is a terminal. `style` is a colour, "bold", "dim" or "bold COLOUR"."""
     if not style or not sys.stdout.isatty():
         return text
     colour = style.removeprefix("bold").strip()
@@ -57,7 +59,7 @@ def paint(text: str, style: str) -> str:
 
 
 def word(value: object) -> str:
-    """A value in a cell."""
+    """Format a value for a table cell."""
     if value is None or value == "" or value == []:
         return "-"
     if isinstance(value, bool):
@@ -83,14 +85,14 @@ def _style(value: object) -> str:
 
 
 def age(age_ms: int) -> str:
-    """How old a view is: every view says it. A replica that has not read the store yet has no age, -1."""
+    """Format the age of data read from etcd. A negative age, from a daemon that has not read etcd yet, is unknown."""
     if age_ms < 0:
         return "an unknown time"
-    return f"{age_ms} ms" if age_ms < 10_000 else f"{age_ms // 1000} s"
+    return duration(age_ms)
 
 
 def ago(passed_ms: int) -> str:
-    """How long ago, in the largest unit that fits."""
+    """Format elapsed time coarsely, such as "5 min ago"."""
     seconds = max(passed_ms, 0) // 1000
     for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length:
@@ -99,16 +101,16 @@ def ago(passed_ms: int) -> str:
 
 
 def headline(word: str, text: str) -> None:
-    """The first line: the word stands out at a terminal."""
+    """Print the first line of `bgplb status`: the severity (`word`, such as OK) in colour, then the summary."""
     print(paint(word, f"bold {COLOURS.get(word, 'red')}") + f": {text}")
 
 
 LONGEST = 1000
-"""Characters of a sentence with what several problems say."""
+"""Maximum length of a finding's text, in characters."""
 
 
 def mark(word: str, colour: str, text: str, cure: str) -> None:
-    """A check as a line that begins with its outcome, and below it what to do. Others may have written the text."""
+    """Print a doctor finding with its fix (`cure`) below it. Both texts are untrusted and are sanitised."""
     from fsm.wording import shown
 
     text, cure = shown(text, LONGEST), shown(cure, LONGEST)
@@ -118,5 +120,5 @@ def mark(word: str, colour: str, text: str, cure: str) -> None:
 
 
 def edge_texts(edges: dict[str, Any]) -> list[str]:
-    """Acknowledgement of each edge: its name, how far it is, with which owner and epoch."""
+    """Format the state of a pool's route, as acknowledged by each edge, as "EDGE PHASE OWNER@EPOCH"."""
     return [f"{name} {edge['phase']} {edge['owner'] or '-'}@{edge['epoch']}" for name, edge in edges.items()]

@@ -1,4 +1,4 @@
-"""`bgplb pki`: the certificates by which etcd and its clients know each other."""
+"""`bgplb pki`: certificates for mutual TLS between etcd and its clients."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,6 +12,7 @@ import typer
 from orchestrator.cli.environment import CliError, Exit, environment
 from orchestrator.cli.etcd import Names, names_option, principals
 from orchestrator.cli.output import Format, structured, table
+from orchestrator.status.units import count
 
 SOON_DAYS, PREFIX = 30, "/bgplb/"
 AUTHORITY_DAYS, OTHERS_DAYS = 3650, 825
@@ -30,13 +31,13 @@ DaysOption = Annotated[int, typer.Option("--days", min=1, max=36500, help="How l
 
 @contextmanager
 def telling(folder: Path) -> Iterator[None]:
-    """Make what is wrong with a folder one sentence."""
+    """Convert file errors in a certificate folder to CliError."""
     try:
         yield
     except FileExistsError as error:
-        if error.errno is not None:  # the system's, not ours
-            raise CliError(Exit.BAD_INPUT, f"{folder}: is to be a folder; move away what is there") from error
-        text = f"{error}: a new one would make all its certificates void; 'bgplb pki renew' renews these"
+        if error.errno is not None:  # raised by the OS, not by `Folder`
+            raise CliError(Exit.BAD_INPUT, f"{folder}: exists and is not a folder") from error
+        text = f"{error}: a new CA would invalidate all its certificates; use 'bgplb pki renew' instead"
         raise CliError(Exit.REFUSED, text) from error
     except FileNotFoundError as error:
         raise CliError(Exit.NOT_FOUND, _missing(folder, Path(error.filename or folder))) from error
@@ -45,19 +46,17 @@ def telling(folder: Path) -> Iterator[None]:
 
 
 def _missing(folder: Path, file: Path) -> str:
-    """The cure for a file that is not there."""
+    """Return the error message for a missing PKI file, with the fix."""
     if file.name == "ca.key":
-        return (
-            f"{file} is not here, and signs every new certificate: bring it back from where it is kept, and try again"
-        )
+        return f"{file} is missing and is needed to sign certificates: restore it and try again"
     if file.name != "ca.pem" and file.suffix in (".pem", ".key"):
-        return f"{file} is missing: bring it back, or remove {file.with_suffix('.pem')} too, and a new pair is made"
-    return f"{folder} has no authority ({file.name}); 'bgplb pki init' makes one"
+        return f"{file} is missing: restore it, or remove {file.with_suffix('.pem')} too to get a new pair"
+    return f"{folder} has no CA ({file.name}); 'bgplb pki init' creates one"
 
 
 @app.command()
 def init(folder: FolderOption = Path("pki"), days: DaysOption = AUTHORITY_DAYS) -> None:
-    """Create a certificate authority. Copy `ca.pem` to every machine; keep `ca.key` secret.
+    """Create a certificate authority. Copy `ca.pem` to every host; keep `ca.key` secret.
 
     \b
     Example:
@@ -67,7 +66,7 @@ def init(folder: FolderOption = Path("pki"), days: DaysOption = AUTHORITY_DAYS) 
 
     with telling(folder):
         Folder(folder).begin(datetime.now(UTC), days)
-    print(f"{folder}/ca.pem is for every machine; keep {folder}/ca.key where it is, and a copy in a safe place")
+    print(f"copy {folder}/ca.pem to every host; keep {folder}/ca.key here and back it up securely")
 
 
 @app.command()
@@ -79,7 +78,7 @@ def issue(
     orchestrators: Annotated[list[str] | None, names_option("--orchestrator", "An orchestrator, by its `name`")] = None,
     edges: Annotated[list[str] | None, names_option("--edge", "An edge agent, by its `name`")] = None,
     nodes: Annotated[list[str] | None, names_option("--node", "A node agent, by its `name`")] = None,
-    operators: Annotated[list[str] | None, names_option("--operator", "A person who uses the other commands")] = None,
+    operators: Annotated[list[str] | None, names_option("--operator", "An operator who uses the CLI")] = None,
     folder: FolderOption = Path("pki"),
     days: DaysOption = OTHERS_DAYS,
 ) -> None:
@@ -103,9 +102,9 @@ def issue(
 
 
 def _member(text: str) -> tuple[str, tuple[str, ...]]:
-    """A member's name and address. Raises CliError."""
+    """Parse a --member value, NAME=ADDRESS. Raises CliError."""
     name, _, address = text.partition("=")
-    principals(PREFIX, Names((name,), (), (), ()))  # the same names as for everybody else
+    principals(PREFIX, Names((name,), (), (), ()))  # validates the name
     try:
         return name, (str(ip_address(address)),)
     except ValueError as error:
@@ -119,6 +118,9 @@ def renew(
     ] = 90,
     folder: FolderOption = Path("pki"),
     days: DaysOption = OTHERS_DAYS,
+    members: Annotated[
+        bool, typer.Option("--members", help="Also renew etcd members that lack the common name bgplb-etcd-member.")
+    ] = False,
 ) -> None:
     """Renew certificates that expire soon, with new keys. Copy them over the old ones; daemons need no restart.
 
@@ -130,14 +132,15 @@ def renew(
 
     until = datetime.now(UTC) + timedelta(days=within)
     with telling(folder):
-        place = Folder(folder)
-        authority = place.authority(datetime.now(UTC), days)
-        due = [each for each in place.issued() if each.ends < until and each.name != CA]
+        pki = Folder(folder)
+        authority = pki.authority(datetime.now(UTC), days)
+        outdated = pki.outdated_members() if members else []
+        due = [each for each in pki.issued() if (each.ends < until and each.name != CA) or each in outdated]
         for each in due:
-            place.issue(authority, each.name, each.addresses)
+            pki.issue(authority, each.name, each.addresses)
             print(f"{folder}/{each.name}.pem and .key: until {datetime.now(UTC) + timedelta(days=days):%Y-%m-%d}")
     if not due:
-        print(f"none ends within {within} days")
+        print(f"no certificate expires within {count(within, 'day')}")
 
 
 @app.command()
@@ -164,7 +167,7 @@ def status(
             for each in Folder(folder).issued()
         ]
     if not structured({"certificates": found}, output):
-        table(["NAME", "ENDS", "DAYS"], [list(each.values()) for each in found], f"{folder} has no certificates")
+        table(["NAME", "EXPIRES", "DAYS"], [list(each.values()) for each in found], f"{folder} has no certificates")
     if not found:
         raise typer.Exit(Exit.NOT_FOUND)
     if any(int(str(each["days"])) < SOON_DAYS for each in found):

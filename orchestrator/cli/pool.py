@@ -1,4 +1,7 @@
-"""`bgplb pool`: what an operator may ask for a pool."""
+"""`bgplb pool`: move, hold and release pools, and list their addresses.
+
+A hold pauses a pool's failover until it is released.
+"""
 
 from pathlib import Path
 from typing import Annotated, Any
@@ -21,7 +24,7 @@ app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
     help="Move a pool to another gateway without packet loss, pause its failover, or list its addresses.\n\n"
-    "Every order needs a reason; 'bgplb history' shows it.",
+    "Every request needs a reason; 'bgplb history' shows it.",
 )
 
 Pool = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool.")]
@@ -70,9 +73,9 @@ def move(
 
 @app.command()
 def hold(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: ConfigOption = None) -> None:
-    """Pause failover until you release the pool. It stays where it is, also if its gateway dies.
+    """Pause failover until you release the pool. It stays where it is, even if its gateway dies.
 
-    A move that has begun is finished first.
+    A move in progress completes first.
 
     \b
     Example:
@@ -101,7 +104,7 @@ def addresses(
 ) -> None:
     """Show which service has which address of a pool, and how many are free.
 
-    Run it where an orchestrator runs: on its machine, or in its pod.
+    Run it where an orchestrator runs: on its host, or in its pod.
 
     \b
     Examples:
@@ -114,16 +117,16 @@ def addresses(
     counts = ", ".join(f"{free} of {found['of'][kind]} {kind} addresses free" for kind, free in found["free"].items())
     print(f"{found['pool']}: {counts}")
     rows = [(each["address"], each["services"], each["reserved"]) for each in found["addresses"]]
-    table(("ADDRESS", "SERVICE", "RESERVED FOR"), rows, "No Service has one.")
-    for what, word in (("excluded", "Given to nobody"), ("leaving", "Goes when no Service uses it any more")):
+    table(("ADDRESS", "SERVICE", "RESERVED FOR"), rows, "No addresses are allocated.")
+    for what, word in (("excluded", "Excluded"), ("leaving", "Pending removal (still in use)")):
         if found[what]:
             print(f"{word}: {', '.join(found[what])}")
 
 
 def _ask_orchestrator(env: Environment, socket: Path | None, request: dict[str, object]) -> dict[str, Any]:
-    """The answer of the one at that socket, or of the first on this machine that has one. Raises CliError."""
+    """Query the orchestrator at `socket`, or else the first local one that responds. Raises CliError."""
     paths = [socket] if socket is not None else sorted(set(env.run.glob("*.sock")) - set(env.run.glob("*.agent.sock")))
-    refusal = CliError(Exit.UNREACHABLE, f"no orchestrator runs here: {env.run} has no socket of one; or give --socket")
+    refusal = CliError(Exit.UNREACHABLE, f"no orchestrator runs here: no admin socket in {env.run}; try --socket")
     for path in paths:
         try:
             return ask_socket(path, request)

@@ -1,4 +1,4 @@
-"""Asking the leader for something: a request in the store, its answer, and what to do when none comes."""
+"""Sends operator requests to the leader through etcd and waits for the response."""
 
 import uuid
 from pathlib import Path
@@ -20,10 +20,10 @@ POLL_S = 0.05
 def ask_leader(
     env: Environment, config: Path | None, verb: str, subject: str, reason: str, target: str | None = None
 ) -> str:
-    """Put a request and give the leader's answer.
+    """Send an operator request, such as a pool move, to the leading orchestrator through etcd and return its reply.
 
-    Raises CliError: NOT_FOUND for a pool or gateway that is not there, REFUSED with the leader's reason, TIMED_OUT when
-    nobody answers within 10 s. A request without an answer is taken back: nobody would expect it to be granted later.
+    Raises CliError: NOT_FOUND for an unknown pool or gateway, REFUSED with the leader's reason, or TIMED_OUT after 10
+    s. A request that times out is deleted, so that it cannot take effect later.
     """
     from fsm.records import Request
 
@@ -53,30 +53,30 @@ def ask_leader(
 
 
 async def _check_names(store: "Store", keys: "Keys", verb: str, subject: str, target: str | None) -> None:
-    """A name that nobody has is told at once and needs no leader."""
+    """Raise CliError if an operator request names a pool or gateway that is not in etcd. Needs no leader."""
     from fsm.records import EdgeGatewaySpec
     from orchestrator.store.keys import EDGE_GATEWAY_KIND, POOL_KIND
     from orchestrator.store.records import decode
 
     if verb.startswith("egress-"):
-        return  # the leader knows them, and names what there is
+        return  # validated by the leader
     gateways: set[str] = set()
     for kv in (await store.list(f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/")).items:
         gateways |= set(decode(kv.value, EdgeGatewaySpec, kv.key).gateways)
     pools_prefix = f"{keys.specs_prefix}{POOL_KIND}/"
     pools = {kv.key.removeprefix(pools_prefix) for kv in (await store.list(pools_prefix)).items}
     if verb.startswith("gateway-"):
-        _must_be(subject, gateways, "gateway")
+        _require_known(subject, gateways, "gateway")
     elif verb in ("drain", "move", "hold", "release"):
-        _must_be(subject, pools, "pool")
+        _require_known(subject, pools, "pool")
     if target is not None:
-        _must_be(target, gateways, "gateway")
+        _require_known(target, gateways, "gateway")
 
 
-def _must_be(name: str, known: set[str], what: str) -> None:
+def _require_known(name: str, known: set[str], what: str) -> None:
     if name not in known:
-        listed = few(known, "none at all")
-        raise CliError(Exit.NOT_FOUND, f"there is no {what} '{name}'; there is {listed}")
+        listed = few(known)
+        raise CliError(Exit.NOT_FOUND, f"there is no {what} '{name}'; known {what}s: {listed}")
 
 
 async def _put_and_wait(env: Environment, store: "Store", keys: "Keys", request: "Request") -> "Request":
@@ -99,10 +99,10 @@ async def _put_and_wait(env: Environment, store: "Store", keys: "Keys", request:
         if answer.answer:
             return answer
         if env.clock.now() >= deadline:
-            taken_back = await store.txn([ModifiedAt(key, kv.mod_revision)], [Delete(key)])
-            if taken_back.succeeded:
+            cancelled = await store.txn([ModifiedAt(key, kv.mod_revision)], [Delete(key)])
+            if cancelled.succeeded:
                 break
-            continue  # answered in this very moment
+            continue  # the response arrived just before the delete
         await env.clock.sleep(POLL_S)
     text = "no leader answered within 10 s, and the request was cancelled; is an orchestrator running ('bgplb status')?"
     raise CliError(Exit.TIMED_OUT, text)

@@ -1,4 +1,7 @@
-"""`bgplb site`: from one description to a file for each machine, and from that file to a machine that is part of it."""
+"""`bgplb site`: generate a bundle for each host from one site file, and join hosts with those bundles.
+
+A host bundle is one file with the names, addresses, certificates and manifests that a host needs.
+"""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -7,38 +10,41 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fsm.listing import few
-from orchestrator.cli.environment import CliError, Environment, Exit, environment
+from orchestrator.cli.environment import CliError, Environment, Exit, cli_config, environment
 from orchestrator.cli.etcd import Names, bootstrap, principals
-from orchestrator.cli.joining import CLIENTS, join, listening
-from orchestrator.cli.pki import AUTHORITY_DAYS, OTHERS_DAYS, telling
+from orchestrator.cli.etcd_site import CLIENTS, issue_certificates, listening, update_cluster
+from orchestrator.cli.join_endpoint import serve
+from orchestrator.cli.pki import AUTHORITY_DAYS, telling
+from orchestrator.cli.site_join import join
 
 if TYPE_CHECKING:
-    from orchestrator.site.making import Plan
+    from orchestrator.site.generate import Plan
 
 WELL_WITHIN_S = 60
 AGENTS = ("orchestrators", "edges", "gateways")
-"""Where a status has them."""
+"""The keys of a status document that list daemons."""
 
 app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
-    help="Set up all machines from one description: 'apply' where it is, then 'join' on each machine.",
+    help="Set up all hosts from one site file: run 'apply' on the file, then 'join' on each host.",
 )
 app.command("join")(join)
+app.command("serve")(serve)
 
 
 @app.command()
 def apply(
     ctx: typer.Context,
-    description: Annotated[Path, typer.Argument(metavar="FILE", help="The description, such as site.yaml.")],
+    description: Annotated[Path, typer.Argument(metavar="FILE", help="The site file, such as site.yaml.")],
 ) -> None:
-    """Check a site's description and its manifests, and make what is missing. What is there already stays.
+    """Validate a site file and its manifests, and generate what is missing. Existing certificates are kept.
 
-    Beside FILE it makes pki (the authority and all certificates), etcd-root.yaml (log-in of etcd's root), and machines
-    with one file for each machine. Bring each machine its own, and there run 'bgplb site join'.
+    Next to FILE it creates pki/ (the CA and all certificates), etcd-root.yaml (etcd's root credentials), and machines/
+    with one file per host. Copy each file to its host and run 'bgplb site join' there.
 
-    Run it again when all have joined: it makes etcd's users, turns access control on, and waits until all is well. And
-    run it after each change of the description: a new machine gets its file and its user, nothing else changes.
+    Run it again when all hosts have joined: it updates etcd's users and members, and waits for status OK. Also run it
+    after editing the site file: a new host gets its file and its user.
 
     \b
     Examples:
@@ -46,88 +52,107 @@ def apply(
       bgplb site apply site.yaml
     """
     from orchestrator.config.problems import ConfigError
-    from orchestrator.site.making import read
+    from orchestrator.site.generate import read
 
     try:
         plan = read(description)
-        news = _make(plan, description)
+        changed = generate(plan, description)
     except ConfigError as error:
         raise CliError(Exit.BAD_INPUT, str(error)) from error
+    for note in plan.notes:
+        print(f"note: {note}")
     for name in plan.idle:
         print(f"note: {name} is in no EdgeGateway of the manifests, and carries nothing until it is")
-    _users(environment(ctx), plan, description, news)
+    _create_users(environment(ctx), plan, description, changed)
 
 
-def _make(plan: "Plan", description: Path) -> bool:
-    """Make certificates and files; whether any machine has a new file. Raises ConfigError and CliError."""
-    from dataplane.host import wholefile
-    from orchestrator.site.machine import as_yaml, etcd_section
-    from orchestrator.site.making import check_members
+def generate(plan: "Plan", description: Path, local: str = "") -> bool:
+    """Generate certificates and host bundles; return True if a bundle changed. Raises ConfigError and CliError.
+
+    `local` names a host whose bundle the caller installs, so that the operator is not told to copy it.
+    """
+    from dataplane.host import atomic_file
+    from orchestrator.site.etcd.settings import etcd_section
+    from orchestrator.site.host_bundle import as_yaml
+    from orchestrator.site.local_network import addresses
     from orchestrator.store.auth import ROOT
     from orchestrator.store.certificates import CA, Folder
 
     folder, now, wanted = description.absolute().parent, datetime.now(UTC), plan.certificates()
-    pki, machines, news = description.parent / "pki", description.parent / "machines", False
-    place = Folder(pki)
-    with telling(pki), place.alone():
+    pki, machines, changed = description.parent / "pki", description.parent / "machines", False
+    certificates = Folder(pki)
+    with telling(pki), certificates.alone():
         if not (pki / f"{CA}.pem").exists():
-            place.begin(now, AUTHORITY_DAYS)
-            print(f"{pki}: an authority; {pki}/{CA}.key stays here, keep a copy in a safe place")
-        check_members(description, pki, wanted, place.issued())
-        for _ in place.complete(wanted, now, OTHERS_DAYS):
-            pass
-        if others := [each.name for each in place.issued() if each.name not in (CA, *wanted)]:
-            print(
-                f"note: {few(others)} may still log in to etcd, and is not in {description}: see 'Later' in running.md"
-            )
+            certificates.begin(now, AUTHORITY_DAYS)
+            print(f"{pki}: CA created; keep {pki}/{CA}.key on this host and back it up securely")
+        issue_certificates(description, pki, wanted)
+        if others := [each.name for each in certificates.issued() if each.name not in (CA, *wanted)]:
+            print(f"note: {few(others)} may still log in to etcd, and is not in {description}: see docs/operations.md")
     with telling(machines):
         machines.mkdir(mode=0o700, exist_ok=True)
-        for name, role in plan.roles():
+        for name, (role, *_) in plan.hosts().items():
             path, text = machines / f"{name}.yaml", plan.machine(name, role, pki).text().encode()
-            before = wholefile.read(path) if path.exists() else None
+            before = atomic_file.read(path) if path.exists() else None
             if before != text:
-                wholefile.write(path, text)
-                print(f"{path}: {'made' if before is None else 'changed: bring it there again, and join again'}")
-                news = True
-        root = as_yaml({"etcd": etcd_section(plan.site.orchestrators, folder / "pki", ROOT)})
-        wholefile.write(description.parent / "etcd-root.yaml", root.encode())
-    return news
+                atomic_file.write(path, text)
+                if name != local:
+                    print(f"{path}: {'created' if before is None else 'changed: copy it to its host and join again'}")
+                changed = True
+        own = addresses()
+        here = next((each.name for each in plan.site.orchestrators if each.address in own), "")
+        root = as_yaml({"etcd": etcd_section(plan.site.orchestrators, folder / "pki", ROOT, here)})
+        atomic_file.write(description.parent / "etcd-root.yaml", root.encode())
+    return changed
 
 
-def _users(env: Environment, plan: "Plan", description: Path, news: bool) -> None:
-    """Make etcd's users if it answers, and say what comes next. Raises CliError if only they were left to be made."""
-    from orchestrator.config.cli import CliConfig
-    from orchestrator.config.files import load
+def _create_users(env: Environment, plan: "Plan", description: Path, changed: bool) -> None:
+    """Create the site's etcd users, enable access control, and print the operator's next setup step.
 
-    site, section = plan.site, load(description.parent / "etcd-root.yaml", CliConfig).etcd
+    If no etcd member is up, this prints how to join the hosts, or raises CliError if no host bundle has `changed`.
+    """
+    site = plan.site
     if not any(listening(site.orchestrators, CLIENTS).values()):
-        most = len(site.orchestrators) // 2 + 1
-        text = f"once {most} of {len(site.orchestrators)} orchestrators have joined, run this again for etcd's users"
-        if not news:
+        quorum = len(site.orchestrators) // 2 + 1
+        text = (
+            f"once {quorum} of {len(site.orchestrators)} orchestrators have joined, run this again to create etcd users"
+        )
+        if not changed:
             raise CliError(Exit.UNREACHABLE, f"no etcd answers yet; {text}")
-        print(f"next: bring each machine its file, and run there: bgplb site join FILE\n      {text}")
+        print(f"next: copy each file to its host and run: bgplb site join FILE\n      {text}")
         return
-    people = [each.name for each in site.operators]
-    names = Names([one.name for one in site.orchestrators], site.edges, [one.name for one in site.gateways], people)
+    if step := update_etcd(env, plan, description):
+        print(f"next: {step}")
+        return
+    _await_site(env, plan, description.parent / "etcd-root.yaml")
+
+
+def update_etcd(env: Environment, plan: "Plan", description: Path) -> str:
+    """Bring etcd's users and members in line with the site. Returns the operator's next step, if there is one."""
+    site, section = plan.site, cli_config(env, description.parent / "etcd-root.yaml").etcd
+    operators = [each.name for each in site.operators]
+    names = Names([one.name for one in site.orchestrators], site.edges, [one.name for one in site.gateways], operators)
     done = bootstrap(env, section, principals(section.prefix, names), {}, enable=True)
-    print(f"etcd: {len(done)} steps done for its users" if done else "etcd: all users are there")
-    _tell(env, plan, description.parent / "etcd-root.yaml")
+    print(f"etcd: access control enabled, users {'updated' if done else 'up to date'}")
+    return update_cluster(env, section, site.orchestrators)
 
 
-def _tell(env: Environment, plan: "Plan", login: Path) -> None:
-    """Say who has to join yet; once all have, wait until all is well. Raises CliError if it is not in time."""
-    from orchestrator.cli.overview import show
+def _await_site(env: Environment, plan: "Plan", login: Path) -> None:
+    """Print the hosts that have yet to join the site or, if all have, wait until `bgplb status` is OK and print it.
+
+    Raises CliError on timeout.
+    """
     from orchestrator.cli.status import status_now, when_well
+    from orchestrator.cli.status_tables import show
     from orchestrator.status.verdict import Word
 
     found = status_now(env, None, login, None)
     alive = {each["name"] for kind in AGENTS for each in found.get(kind, []) if each["agent"] == "fresh"}
-    if silent := [name for name, _ in plan.roles() if name not in alive and name not in plan.idle]:
+    if silent := [name for name in plan.hosts() if name not in alive and name not in plan.idle]:
         print(f"next: on {', '.join(silent)}: bgplb site join FILE; then run this again")
         return
     found = when_well(env, lambda: status_now(env, None, login, None), WELL_WITHIN_S)
     show(found, env.wall_ms(), wide=False)
     if found["verdict"]["word"] != Word.OK:
-        raise CliError(Exit.TIMED_OUT, f"not well after {WELL_WITHIN_S} s: 'bgplb doctor --all' says what to do")
+        raise CliError(Exit.TIMED_OUT, f"not healthy after {WELL_WITHIN_S} s: 'bgplb doctor --all' says what to do")
     pool = found["pools"][0]["name"] if found["pools"] else "POOL"
     print(f"\nnext: bgplb verify failover {pool} --connect ADDRESS:PORT")

@@ -1,9 +1,11 @@
-"""Where a view comes from: etcd, and where that can't be asked, the daemons of this machine by their sockets."""
+"""Fetches the data for `bgplb status` and `fsm dump` from etcd or a local daemon, trying `_SOURCES` in order."""
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fsm.listing import few
 from orchestrator.cli.environment import CliError, Environment, Exit, ask_socket, default_file, with_store
 from orchestrator.status.verdict import OLD_MS
 
@@ -13,62 +15,134 @@ if TYPE_CHECKING:
 
 Json = dict[str, Any]
 SCHEMA = 1
-"""Of the views that are read here, as `orchestrator.status.view` has it: to load that takes longer than to ask."""
+"""Copy of `orchestrator.status.view.SCHEMA`. Importing that module takes longer than querying a socket."""
 CURRENT_MS = 1000
-"""Age up to which a copy of the store is as good as a look into it, which takes some 300 ms to tell who is alive."""
+"""Maximum age of an orchestrator's cache for it to replace a direct etcd read, which takes about 300 ms."""
 PATIENCE_S = 2.0
-"""For an orchestrator that hangs, since etcd can be asked too."""
+"""Timeout for the local orchestrator. It is short because etcd is the fallback."""
 Read = Callable[["Store", "CliConfig"], Awaitable[Json]]
 
 
-def look(env: Environment, config: Path | None, socket: Path | None, request: Json, read: Read) -> Json:
-    """The view that `read` finds in etcd; that of the daemon at `socket`, if one is given.
+@dataclass
+class _Query:
+    """One attempt to fetch a status or dump document: the request, and the errors of the sources tried so far."""
 
-    Where etcd does not answer, or does not let this user read, the daemons of this machine are asked instead, and
-    `instead` says so. Raises CliError, also for a daemon that knows nothing yet: that is not to be taken for "none".
+    env: Environment
+    config: Path | None
+    socket: Path | None
+    request: Json
+    read: Read
+    prefer_cache: bool
+    errors: list[CliError] = field(default_factory=list)
+    """Why sources failed. The first error is etcd's."""
+    etcd_health: Json = field(default_factory=dict)
+
+
+def look(
+    env: Environment, config: Path | None, socket: Path | None, request: Json, read: Read, *, prefer_cache: bool = False
+) -> Json:
+    """Fetch a status or `fsm dump` document from `socket`, etcd or a local daemon. Raises CliError if all fail.
+
+    `request` asks a daemon for the document, and `read` builds it from etcd. With `prefer_cache`, the local
+    orchestrator is tried before etcd.
     """
-    if socket is not None:
-        return _known(_view(socket, request), socket)
-    members: Json = {"members": 0, "silent": []}
+    query = _Query(env, config, socket, request, read, prefer_cache)
+    for source in _SOURCES:
+        if (document := source(query)) is not None:
+            return document | query.etcd_health
+    raise CliError(Exit.UNREACHABLE, "\n".join(map(str, query.errors)))
+
+
+def _explicit_socket(query: _Query) -> Json | None:
+    """Query the daemon given by --socket. There is no fallback if it fails."""
+    return _require_data(_query_socket(query.socket, query.request), query.socket) if query.socket else None
+
+
+def _local_orchestrator(query: _Query) -> Json | None:
+    return by_orchestrator(query.env, query.config, query.request) if query.prefer_cache else None
+
+
+def _etcd(query: _Query) -> Json | None:
+    """Build the requested status or dump document from etcd, or return None if etcd is unreachable.
+
+    The health of etcd's members is recorded in `query` even if the read fails.
+    """
 
     async def run(store: "Store", cli: "CliConfig") -> Json:
         import asyncio
 
+        from orchestrator.store.generation import check_format
+        from orchestrator.store.keys import Keys
+
         silent = asyncio.ensure_future(store.silent_members())
         try:
-            return await read(store, cli)
+            await check_format(store, Keys(cli.etcd.prefix))
+            return require_readable(await query.read(store, cli))
         finally:
-            members.update(members=len(cli.etcd.endpoints), silent=list(await silent))
+            query.etcd_health = {"etcd": {"members": len(cli.etcd.endpoints), "silent": list(await silent)}}
 
     try:
-        return {**with_store(env, config, run), "etcd": members}
+        return with_store(query.env, query.config, run, check=False)
     except CliError as error:
         if error.code != Exit.UNREACHABLE:
             raise
-        found = _by_sockets(env, request, error)
-        return {**found, "etcd": members} if members["members"] else found
+        query.errors.append(error)
+        return None
+
+
+def _any_local_daemon(query: _Query) -> Json | None:
+    """Ask every daemon on this host for the status or dump document, and return the best response or None.
+
+    An orchestrator's current cache is preferred, then an agent's view of its host, then a stale cache. The `instead`
+    key of the result says why etcd was not used.
+    """
+    responses: list[tuple[bool, bool, Path, Json]] = []
+    for path in sorted(path for folder in _run_folders(query.env) for path in folder.glob("*.sock")):
+        try:
+            document = _require_data(_query_socket(path, query.request), path)
+        except CliError as error:
+            query.errors.append(error)
+        else:
+            responses.append((_age_ms(document) > OLD_MS, "machine" in document, path, document))
+    if not responses:
+        return None
+    stale, _, path, document = min(responses, key=lambda response: response[:3])
+    hint = "; on an edge 'bgplb status' shows the current state" if stale else ""
+    return {**document, "instead": f"{_reason(query.errors[0])}; source: {path}{hint}"}
+
+
+_SOURCES = (_explicit_socket, _local_orchestrator, _etcd, _any_local_daemon)
+"""Each returns the document, returns None to pass to the next source, or raises CliError to end the search."""
 
 
 def by_orchestrator(env: Environment, config: Path | None, request: Json) -> Json | None:
-    """The view of this machine's orchestrator; None where there is none, or where etcd has to be asked after all.
+    """Query the local orchestrator. Returns None unless it uses the same etcd as `config` and is up to date.
 
-    It follows the store all the time: it need not look twice to tell who is alive, and nothing is loaded here to speak
-    with etcd. It has to follow the store that `config` names, and to be up to date.
+    This is the fastest source: it already tracks heartbeats, and the etcd client does not have to be imported.
     """
     own, named = _store(env.etc / "orchestrator.yaml"), _store(default_file(env) if config is None else config)
     if own is None or named is None or own[1:] != named[1:]:
         return None
-    path = env.run / f"{own[0]}.sock"
+    paths = [folder / f"{own[0]}.sock" for folder in _run_folders(env)]
+    path = next(filter(Path.exists, paths), paths[-1])
     try:
         members = ask_socket(path, {"cmd": "etcd"}, PATIENCE_S)
-        found = _view(path, request, PATIENCE_S)
+        found = _query_socket(path, request, PATIENCE_S)
     except CliError:
         return None
     return {**found, "etcd": members} if 0 <= _age_ms(found) <= CURRENT_MS else None
 
 
+def _run_folders(env: Environment) -> tuple[Path, Path]:
+    """Return the socket folder of an orchestrator that shares its host with an agent, and the default one."""
+    return Path(f"{env.run}-orchestrator"), env.run
+
+
 def _store(path: Path | None) -> tuple[Any, ...] | None:
-    """Name, members and prefix that a configuration has; None for a wrong one, of which its real reader tells."""
+    """Return (daemon name, etcd endpoints, etcd key prefix) from a configuration file, or None if they can't be read.
+
+    The file is not validated here; the full configuration loader reports its errors.
+    """
     from orchestrator.config.yaml_text import YamlError, documents
 
     try:
@@ -78,42 +152,33 @@ def _store(path: Path | None) -> tuple[Any, ...] | None:
         return None
 
 
-def _by_sockets(env: Environment, request: Json, why: CliError) -> Json:
-    """The answer of the daemon that knows best: the whole as it is now, else this machine as it is now, else the past.
-
-    Raises `why` where there is none, with what the daemons said.
-    """
-    answers: list[tuple[bool, bool, str, Json]] = []
-    refusals: list[str] = []
-    for path in sorted(env.run.glob("*.sock")):
-        try:
-            found = _known(_view(path, request), path)
-        except CliError as error:
-            refusals.append(str(error))
-        else:
-            answers.append((_age_ms(found) > OLD_MS, "machine" in found, str(path), found))
-    if not answers:
-        raise CliError(why.code, "\n".join([str(why), *refusals]))
-    old, _, path_text, found = min(answers, key=lambda answer: answer[:3])
-    hint = "; on an edge 'bgplb status' shows the current state" if old else ""
-    return {**found, "instead": f"{_reason(why)}; this is what {path_text} knows{hint}"}
-
-
 def _reason(why: CliError) -> str:
     from orchestrator.store.port import Refused
 
     if isinstance(why.__cause__, Refused):
-        return "this machine may read only its own data in etcd"
+        return "this host may read only its own data in etcd"
     return "etcd does not answer"
 
 
-def _view(path: Path, request: Json, timeout_s: float = 5.0) -> Json:
-    """A daemon's answer, if it is a view that this version can read. Raises CliError."""
+def _query_socket(path: Path, request: Json, timeout_s: float = 5.0) -> Json:
+    """Query a daemon's socket and check the response's schema. Raises CliError."""
     found = ask_socket(path, request, timeout_s)
     store = found.get("store", found)
     if found.get("schema") != SCHEMA or not isinstance(store, dict) or not isinstance(store.get("age_ms"), int):
-        text = f"{path}: an answer that this version can't read; is it a socket of bgplb, of the same version?"
+        text = f"{path}: unsupported response; is this the socket of a bgplb daemon of the same version?"
         raise CliError(Exit.UNREACHABLE, text)
+    return require_readable(found)
+
+
+def require_readable(found: Json, pool: str | None = None) -> Json:
+    """Return the status or dump document `found`, after checking that its pool records could be decoded.
+
+    Raises CliError if the record of `pool`, or of every pool, could not: such a pool must not be shown as absent.
+    """
+    unreadable = found.get("unreadable_pools", ())
+    if pool in unreadable or (unreadable and not (found.get("pools") or found.get("machines"))):
+        text = f"this version can't read pool {pool or few(unreadable)}"
+        raise CliError(Exit.CHECK_FAILED, "\n".join([text, *found.get("problems", ())]))
     return found
 
 
@@ -121,8 +186,9 @@ def _age_ms(found: Json) -> int:
     return int(found.get("store", found)["age_ms"])
 
 
-def _known(found: Json, path: Path) -> Json:
+def _require_data(found: Json, path: Path) -> Json:
+    """Reject the response of a daemon that has not read etcd yet, which would look like a site without pools."""
     if _age_ms(found) < 0:
-        text = f"{path}: not known yet: it has not read etcd since it was started; look again once etcd answers"
+        text = f"{path}: no data yet: the daemon has not read etcd since startup; retry when etcd is reachable"
         raise CliError(Exit.UNREACHABLE, text)
     return found

@@ -1,8 +1,9 @@
-"""`bgplb status`: is all well, and if not, why."""
+"""`bgplb status`: overall health, and the reasons if it is not OK."""
 
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -10,7 +11,7 @@ import typer
 
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, SocketOption, environment
 from orchestrator.cli.output import Format, structured
-from orchestrator.cli.sources import by_orchestrator, look
+from orchestrator.cli.sources import look, require_readable
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
@@ -19,9 +20,9 @@ if TYPE_CHECKING:
 
 POLL_S = 0.05
 AGAIN_S = 1.0
-"""Between two looks with --watch and --wait."""
+"""Polling interval of --watch and --wait."""
 ANEW = "\x1b[H\x1b[2J"
-"""To a terminal: begin at the top, on an empty screen."""
+"""ANSI sequence that clears the screen and moves the cursor home."""
 
 OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")]
 
@@ -32,28 +33,29 @@ def status(
     output: OutputOption = Format.TABLE,
     wait: Annotated[
         int | None,
-        typer.Option("--wait", metavar="SECONDS", min=1, max=86_400, help="Wait until all is well, at most this long."),
+        typer.Option("--wait", metavar="SECONDS", min=1, max=86_400, help="Wait up to this long for status OK."),
     ] = None,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every second, until Ctrl-C.")] = False,
     config: ConfigOption = None,
     socket: SocketOption = None,
 ) -> None:
-    """Show whether all is well, and what the next failure will do. Exit code 0 if all is well, else 1.
+    """Show overall health, and what the next failure will do. Exit code 0 if the status is OK, else 1.
 
-    OK: every pool is served and has a standby. DEGRADED: every pool is served, but something is wrong. OUTAGE: no
-    gateway serves a pool. UNKNOWN: the data is too old. Below that come the reasons, pools, gateways and daemons.
+    OK: every pool is served and has a standby. DEGRADED: every pool is served, but something is wrong. OUTAGE: at least
+    one pool is not served. UNKNOWN: the data is stale, or does not show whether a pool is served. The reasons, pools,
+    gateways and daemons follow.
 
-    On an orchestrator's machine the command asks that orchestrator. Elsewhere it asks etcd, which takes up to a second
-    if an agent is silent. If etcd does not answer, it asks the daemons on this machine: an orchestrator shows its last
-    copy, an agent the current state of its machine.
+    The data comes from the first source available: the orchestrator on this host; etcd, which takes up to a second
+    if an agent is down; any daemon on this host. Without etcd, an orchestrator shows its cached state and an agent
+    shows the current state of its own host.
 
-    With --wait, exit code 7 means that time ran out. In a pipe or file, --watch prints one line per change.
+    With --wait, exit code 7 means a timeout. In a pipe or file, --watch prints one line per change.
 
     \b
     Examples:
       bgplb status
       bgplb status --watch
-      bgplb status --wait 60 && echo "all is well"
+      bgplb status --wait 60 && echo "healthy"
       bgplb status external-ip-pool-1 -o wide
       bgplb status > /dev/null || echo "look at bgplb"
       bgplb status -o json | jq '.pools[] | {name, state, owner}'
@@ -71,7 +73,7 @@ def status(
         return
     found = seen() if wait is None else when_well(env, seen, wait)
     if not structured(found, output):
-        from orchestrator.cli.overview import show
+        from orchestrator.cli.status_tables import show
 
         show(found, env.wall_ms(), wide=output is Format.WIDE)
     if found["verdict"]["word"] != Word.OK:
@@ -79,26 +81,26 @@ def status(
 
 
 def status_now(env: Environment, pool: str | None, config: Path | None, socket: Path | None) -> dict[str, Any]:
-    """The status with its verdict. Raises CliError."""
+    """Fetch the site's status from etcd or a daemon, and add its overall health as `verdict`. Raises CliError."""
     from orchestrator.status.verdict import verdict
 
-    request = {"cmd": "status"}
-    found = by_orchestrator(env, config, request) if socket is None else None
-    if found is None:
-        found = look(env, config, socket, request, lambda store, cli: _read(env, store, cli))
+    found = look(env, config, socket, {"cmd": "status"}, partial(_read, env), prefer_cache=True)
     if pool is not None:
-        _only(found, pool)
+        _filter_to_pool(require_readable(found, pool), pool)
     found["verdict"] = verdict(found)
     return found
 
 
 def when_well(env: Environment, seen: Callable[[], dict[str, Any]], wait_s: int) -> dict[str, Any]:
-    """The first status in which all is well, or the last one in time. What it waits for is told on standard error."""
+    """Fetch the site's status with `seen` until its health is OK or `wait_s` has passed, and return the last status.
+
+    Logs progress to stderr.
+    """
     import asyncio
 
     from orchestrator.status.verdict import Word
 
-    until_s, said = env.clock.now() + wait_s, ""
+    until_s, last_message = env.clock.now() + wait_s, ""
     while True:
         try:
             found = seen()
@@ -109,20 +111,20 @@ def when_well(env: Environment, seen: Callable[[], dict[str, Any]], wait_s: int)
             if error.code != Exit.UNREACHABLE or env.clock.now() >= until_s:
                 raise
             why = str(error)
-        if why != said:
-            said = why
+        if why != last_message:
+            last_message = why
             print(f"waiting: {why}", file=sys.stderr, flush=True)
         asyncio.run(env.clock.sleep(AGAIN_S))
 
 
 def _watch(env: Environment, seen: Callable[[], dict[str, Any]], *, wide: bool) -> None:
-    """Show it in place at a terminal, else the verdict each time that it is another one. Ends by Ctrl-C."""
+    """Redraw the status until Ctrl-C. If stdout is not a terminal, print the verdict only when it changes."""
     import asyncio
 
-    from orchestrator.cli.overview import show
+    from orchestrator.cli.status_tables import show
     from orchestrator.daemon.clock import iso
 
-    said = ""
+    last_message = ""
     with suppress(KeyboardInterrupt):
         while True:
             try:
@@ -138,14 +140,14 @@ def _watch(env: Environment, seen: Callable[[], dict[str, Any]], *, wide: bool) 
                     show(found, env.wall_ms(), wide=wide)
                 else:
                     print(now)
-            elif now != said:
+            elif now != last_message:
                 print(f"{iso(env.wall_ms())} {now}", flush=True)
-            said = now
+            last_message = now
             asyncio.run(env.clock.sleep(AGAIN_S))
 
 
-def _only(found: dict[str, Any], name: str) -> None:
-    """Leave one pool and those who serve it. Raises CliError where there is no such pool."""
+def _filter_to_pool(found: dict[str, Any], name: str) -> None:
+    """Filter the status in place to one pool and its edges and gateways. Raises CliError for an unknown pool."""
     pools = [pool for pool in found["pools"] if pool["name"] == name]
     if not pools:
         raise CliError(Exit.NOT_FOUND, f"there is no pool '{name}'; 'bgplb status' lists all")
@@ -159,7 +161,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
 
     keys = Keys(cli.etcd.prefix)
     earlier = await _list(store, keys.heartbeats_prefix)
-    from orchestrator.status import view  # while the agents' next heartbeats come
+    from orchestrator.status import view  # slow import, overlapped with the wait for heartbeats
 
     began = env.clock.now()
     items: dict[str, KeyValue] = {}
@@ -176,7 +178,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
         revision = max(revision, snapshot.revision)
         items |= {kv.key: kv for kv in snapshot.items}
     age_ms = round((env.clock.now() - began) * 1000)
-    items |= await _second_look(env, store, keys, earlier)
+    items |= await _await_heartbeats(env, store, keys, earlier)
     return view.status(items, keys, view.known_from(earlier, items, keys), revision=revision, age_ms=age_ms)
 
 
@@ -184,10 +186,13 @@ async def _list(store: "Store", prefix: str) -> "dict[str, KeyValue]":
     return {kv.key: kv for kv in (await store.list(prefix)).items}
 
 
-async def _second_look(
+async def _await_heartbeats(
     env: Environment, store: "Store", keys: "Keys", earlier: "dict[str, KeyValue]"
 ) -> "dict[str, KeyValue]":
-    """Look until every heartbeat was written anew, or for the time after which a silent agent is stale."""
+    """Poll the daemons' heartbeat keys in etcd until all have changed since `earlier`, and return their latest values.
+
+    Polling stops after STALE_AFTER_MS even if some have not changed.
+    """
     from fsm.types import STALE_AFTER_MS
 
     until = env.clock.now() + STALE_AFTER_MS / 1000

@@ -1,4 +1,7 @@
-"""`bgplb store`: which store this is, and making one usable that was emptied, restored or replaced."""
+"""`bgplb store`: initialise etcd, or accept one that was emptied, restored or replaced.
+
+An epoch is a number that rises with each assignment of a pool to a gateway, so that stale ones can be rejected.
+"""
 
 import uuid
 from datetime import UTC, datetime
@@ -10,10 +13,10 @@ from orchestrator.cli.environment import CliError, ConfigOption, Environment, Ex
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
-    from orchestrator.store.acceptance import Standing
     from orchestrator.store.generation import Meta
     from orchestrator.store.keys import Keys
     from orchestrator.store.port import Store
+    from orchestrator.store.recovery import Standing
 
 WAIT_S = 10.0
 POLL_S = 0.25
@@ -28,9 +31,9 @@ app = typer.Typer(
 
 @app.command()
 def init(ctx: typer.Context, config: ConfigOption = None) -> None:
-    """Prepare an unused etcd. Rarely needed: the first leading orchestrator does it by itself.
+    """Initialise an unused etcd. Rarely needed: the first leader does this automatically.
 
-    Needs the credentials of an orchestrator where etcd has access control.
+    Needs an orchestrator's credentials if etcd has access control.
 
     \b
     Example:
@@ -39,20 +42,20 @@ def init(ctx: typer.Context, config: ConfigOption = None) -> None:
     env = environment(ctx)
 
     async def run(store: "Store", cli: "CliConfig") -> str:
-        from orchestrator.store.acceptance import establish, look
         from orchestrator.store.keys import Keys
+        from orchestrator.store.recovery import establish, look
 
         keys = Keys(cli.etcd.prefix)
-        standing = await look(store, keys)
-        if standing.meta is not None:
-            raise CliError(Exit.REFUSED, f"etcd is prepared already, with generation {standing.meta.generation}")
-        refusing = ", ".join(f"{agent.role} {agent.name}" for agent in standing.refusing())
+        state = await look(store, keys)
+        if state.meta is not None:
+            raise CliError(Exit.REFUSED, f"etcd is already initialised, with generation {state.meta.generation}")
+        refusing = ", ".join(f"{agent.role} {agent.name}" for agent in state.refusing())
         if refusing:
-            text = f"these daemons know another etcd and refuse this one: {refusing}; 'bgplb store accept' is for that"
+            text = f"these daemons used a different etcd and reject this one: {refusing}; run 'bgplb store accept'"
             raise CliError(Exit.REFUSED, text)
-        meta = _new_meta(env, standing)
-        if not await establish(store, keys, standing, meta, standing.silent(())):
-            raise CliError(Exit.REFUSED, "somebody else prepared it at the same moment")
+        meta = _new_meta(env, state)
+        if not await establish(store, keys, state, meta, state.silent(())):
+            raise CliError(Exit.REFUSED, "another client initialised etcd concurrently")
         return meta.generation
 
     print(f"the store has generation {with_store(env, config, run)}")
@@ -70,7 +73,7 @@ def accept(
         typer.Option(
             "--without",
             metavar="NAME",
-            help="Don't wait for this edge: it is gone for good, or lost its disk. May be repeated.",
+            help="Don't wait for this edge: it is decommissioned, or lost its disk. May be repeated.",
         ),
     ] = None,
     config: ConfigOption = None,
@@ -80,7 +83,7 @@ def accept(
     Until you run this, the daemons refuse that etcd, and traffic stays where it is. The command waits up to 15 s for
     the report of every edge, so that no epoch is used twice. If etcd was emptied, name the edges with --edge.
 
-    Needs the credentials of an orchestrator where etcd has access control.
+    Needs an orchestrator's credentials if etcd has access control.
 
     \b
     Example:
@@ -89,59 +92,62 @@ def accept(
     env = environment(ctx)
 
     async def run(store: "Store", cli: "CliConfig") -> None:
-        from orchestrator.store.acceptance import establish, outlast
         from orchestrator.store.keys import Keys
+        from orchestrator.store.recovery import establish, outlast
 
         keys = Keys(cli.etcd.prefix)
         await outlast(store, keys, env.clock)
-        standing = await _all_there(env, store, keys, edges or [], without or [])
-        meta = _new_meta(env, standing)
-        if not await establish(store, keys, standing, meta, without or []):
+        state = await _await_edge_epochs(env, store, keys, edges or [], without or [])
+        meta = _new_meta(env, state)
+        if not await establish(store, keys, state, meta, without or []):
             raise CliError(Exit.REFUSED, "etcd changed at the same moment: run the command again")
-        for agent in sorted(standing.agents, key=lambda a: (a.role, a.name)):
+        for agent in sorted(state.agents, key=lambda a: (a.role, a.name)):
             if agent.role == "edge":
                 print(f"edge {agent.name}: highest epoch {agent.highest_epoch}")
-        print(f"the next epoch is {standing.highest_epoch() + 1}; the store has generation {meta.generation}")
-        await _obeyed(env, store, keys)
+        print(f"the next epoch is {state.highest_epoch() + 1}; the store has generation {meta.generation}")
+        await _await_acceptance(env, store, keys)
 
     with_store(env, config, run)
 
 
-def _new_meta(env: Environment, standing: "Standing") -> "Meta":
+def _new_meta(env: Environment, state: "Standing") -> "Meta":
     created = datetime.fromtimestamp(env.wall_ms() // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return standing.next_meta(str(uuid.uuid4()), created)
+    return state.next_meta(str(uuid.uuid4()), created)
 
 
-async def _all_there(
+async def _await_edge_epochs(
     env: Environment, store: "Store", keys: "Keys", edges: list[str], without: list[str]
 ) -> "Standing":
-    """Wait until every edge has told its number. Raises CliError: nobody refuses, or an edge is silent."""
-    from orchestrator.store.acceptance import look
+    """Wait for every edge not in `without` to report its highest fencing epoch, and return etcd's recovery state.
+
+    Raises CliError if an edge does not report within WAIT_S, or if no daemon rejects this etcd, in which case there is
+    nothing to recover from.
+    """
+    from orchestrator.store.recovery import look
 
     deadline = env.clock.now() + WAIT_S
     while True:
-        standing = await look(store, keys)
-        silent = [name for name in standing.silent(edges) if name not in without]
-        told = standing.edges - set(silent) or without
-        if standing.refusing() and not silent and told:
-            return standing
+        state = await look(store, keys)
+        silent = [name for name in state.silent(edges) if name not in without]
+        accounted_for = state.edges - set(silent) or without
+        if state.refusing() and not silent and accounted_for:
+            return state
         if env.clock.now() >= deadline:
             break
         await env.clock.sleep(POLL_S)
-    if not standing.refusing():
+    if not state.refusing():
         text = "no daemon refuses this etcd, so there is nothing to accept; are the daemons running ('bgplb status')?"
         raise CliError(Exit.REFUSED, text)
     if silent:
         text = f"the highest epoch of {', '.join(silent)} is not known: start its agent, or give --without NAME"
         raise CliError(Exit.REFUSED, text)
-    text = "no edge has reported its highest epoch: start the edge agents; if an edge is gone for good, give "
-    "--without NAME"
+    text = "no edge has reported its highest epoch: start the edge agents, or skip an edge with --without NAME"
     raise CliError(Exit.REFUSED, text)
 
 
-async def _obeyed(env: Environment, store: "Store", keys: "Keys") -> None:
-    """Wait until nobody refuses any more. Raises CliError naming those who still do."""
-    from orchestrator.store.acceptance import look
+async def _await_acceptance(env: Environment, store: "Store", keys: "Keys") -> None:
+    """Wait until no daemon rejects the restored or replaced etcd. On timeout, raises CliError naming those that do."""
+    from orchestrator.store.recovery import look
 
     deadline = env.clock.now() + OBEYED_WITHIN_S
     while refusing := (await look(store, keys)).refusing():
@@ -149,4 +155,4 @@ async def _obeyed(env: Environment, store: "Store", keys: "Keys") -> None:
             names = "; ".join(f"{agent.role} {agent.name}: {agent.refuses}" for agent in refusing)
             raise CliError(Exit.TIMED_OUT, f"accepted, but still refused by {names}")
         await env.clock.sleep(POLL_S)
-    print("every daemon that is registered obeys it")
+    print("all registered daemons have accepted it")

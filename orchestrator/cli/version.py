@@ -1,4 +1,4 @@
-"""`bgplb version`."""
+"""`bgplb version`: print the versions of bgplb, Python and the kernel."""
 
 import platform
 import sys
@@ -15,11 +15,11 @@ def version(
     ] = Format.TABLE,
 ) -> None:
     """Print the version of bgplb, of Python and of the kernel."""
-    from importlib.metadata import version as installed
+    from orchestrator.version import build_version
 
     found = {
         "schema": 1,
-        "bgplb": installed("bgplb"),
+        "bgplb": build_version(),
         "python": sys.version.split()[0],
         "kernel": f"{platform.system()} {platform.release()}",
     }

@@ -1,1 +1,1 @@
-"""Configuration: the files of the daemons, and how a text that a person wrote is read."""
+"""Configuration files: their models, the YAML reader and error messages."""

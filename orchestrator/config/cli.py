@@ -1,16 +1,16 @@
-"""The file of the command line: /etc/bgplb/cli.yaml."""
+"""Configuration of the command line: /etc/bgplb/cli.yaml."""
 
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import Etcd, Section
 
 
 class CliConfig(Section):
-    """Where the commands find the store."""
+    """How the command line connects to etcd."""
 
     name: str | None = setting(
         None,
         "Name under which your requests are recorded. Default: your login name",
-        allowed="a text of 1 to 64 characters",
+        allowed="a string of 1 to 64 characters",
         min_length=1,
         max_length=64,
     )

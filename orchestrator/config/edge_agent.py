@@ -1,4 +1,4 @@
-"""The file of an edge agent: /etc/bgplb/edge-agent.yaml."""
+"""Configuration of an edge agent: /etc/bgplb/edge-agent.yaml."""
 
 from typing import ClassVar
 

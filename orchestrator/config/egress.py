@@ -1,4 +1,7 @@
-"""Section `egress` of a node agent's file: how its machine is connected to the fabric, and the tenants that it has."""
+"""The `egress` section of a node agent's configuration.
+
+Egress gives tenants internet access through SNAT on a gateway. An attachment is a tenant's network on this node.
+"""
 
 from ipaddress import ip_network
 from typing import Annotated, Self
@@ -34,12 +37,12 @@ PRIVATE = (
     *("0.0.0.0/8", "10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16", "172.16.0.0/12", "192.168.0.0/16"),
     *("224.0.0.0/3", "::/16", "fc00::/7", "fe80::/10", "ff00::/8"),
 )
-"""Special-purpose addresses that nobody in the internet has (RFC 6890)."""
+"""Special-purpose ranges that are not routed on the internet (RFC 6890)."""
 INTERFACE_RULE = "the name of an interface, 1 to 15 characters"
 
 
 class TenantNetwork(Section):
-    """A tenant's network on this machine, made by whoever starts the tenants here."""
+    """An attachment: a tenant's network on this node. bgplb does not create its interface or VRF."""
 
     vpc: str = setting(..., "The tenant's VPC", allowed=NAME_RULE, pattern=DNS_LABEL)
     name: str = setting(..., "Name of the attachment", allowed=NAME_RULE, pattern=DNS_LABEL)
@@ -49,25 +52,25 @@ class TenantNetwork(Section):
 
 
 class Egress(Section):
-    """Connection to the fabric that carries tenants' packets by SRv6."""
+    """Settings for the SRv6 network that carries tenants' internet traffic between their nodes and the gateways."""
 
     interface: Interface = setting(..., "Interface towards the fabric", allowed=INTERFACE_RULE, example="eth1")
     router: Ipv6Address = setting(
         ..., "The fabric's router on that interface", allowed="an IPv6 address", example="2001:db8:f0::1"
     )
     segments: Locator = setting(
-        ..., "Prefix of all segments of the fabric", allowed=LOCATOR_RULE, example="2001:db8:5000::/36"
+        ..., "Prefix of all SIDs in the fabric", allowed=LOCATOR_RULE, example="2001:db8:5000::/36"
     )
     locator: Locator = setting(
-        ..., "Prefix of this machine's segments, within `segments`", allowed=LOCATOR_RULE, example="2001:db8:500a::/48"
+        ..., "This node's SRv6 locator, within `segments`", allowed=LOCATOR_RULE, example="2001:db8:500a::/48"
     )
     address: Ipv6Address | None = setting(
         None,
-        "Address of this machine on that interface. With it, a gateway announces its segments to the router by BGP",
+        "This node's address on that interface. If set, a gateway advertises its locators to the router by BGP",
         allowed="an IPv6 address",
     )
     router_asn: int = setting(64512, "The router's AS number", allowed="1 to 4294967294", ge=1, lt=2**32 - 1)
-    mtu: int = setting(1500, "Largest packet that the fabric carries, in bytes", allowed="1320 to 65535", ge=1320)
+    mtu: int = setting(1500, "MTU of the fabric, in bytes", allowed="1320 to 65535", ge=1320)
     closed: Annotated[tuple[Prefix, ...], Field(strict=False)] = setting(
         PRIVATE,
         "On a gateway: networks that tenants must not reach. Default: all that are not part of the internet",
@@ -75,7 +78,7 @@ class Egress(Section):
     )
     tenants: Annotated[tuple[TenantNetwork, ...], Field(strict=False)] = setting(
         (),
-        "Tenants' networks on this machine",
+        "Attachments: the tenants' networks on this node. Changes apply without a restart",
         allowed="a list of mappings with vpc, name, interface, vrf and table",
         example=[{"vpc": "vpc-1", "name": "lan", "interface": "tenant1", "vrf": "vrf1", "table": 1001}],
     )

@@ -1,7 +1,7 @@
-"""An example of a configuration file, written from the models: it can't tell anything else than they do."""
+"""Generate example configuration files from the models, so that the two cannot diverge."""
 
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, get_origin
 
@@ -15,7 +15,7 @@ WIDTH = 100
 
 
 def example_text(model: type[BaseModel], role: str) -> str:
-    """A file for that role with every field: required ones set, all others as comments that show the default."""
+    """Return an example YAML configuration for `role`, with required fields set and all others commented out."""
     folder = "" if role == "site" else "/etc/bgplb/"
     head = [
         f"# {folder}{role}.yaml: {(model.__doc__ or '').strip().splitlines()[0]}",
@@ -23,28 +23,34 @@ def example_text(model: type[BaseModel], role: str) -> str:
         "# Lines that are commented out show the default, or an example.",
         "",
     ]
-    return "\n".join([*head, *_fields(model, 0, required=True)]).rstrip() + "\n"
+    return "\n".join([*head, *field_lines(model, 0, {}, required=True)]).rstrip() + "\n"
 
 
-def _fields(model: type[BaseModel], depth: int, *, required: bool) -> Iterator[str]:
-    """Lines of all fields. Within an optional section everything is a comment, so that the section stays out."""
+def field_lines(model: type[BaseModel], depth: int, given: Mapping[str, Any], *, required: bool) -> Iterator[str]:
+    """Yield example YAML lines for every field of `model`, each preceded by a comment that describes it.
+
+    If `required` is False, the section is optional and all its fields are commented out. `given` has values for fields
+    that are set in the example, or that have no default to show.
+    """
     pad = "  " * depth
     defaults = {"name": _name_default(model)}
     listen = getattr(model, "LISTEN", "")
-    for name, field in model.model_fields.items():
+    for attribute, field in model.model_fields.items():
+        name = field.alias or attribute
         # A list of sections is shown as a value, not field by field.
         inner = () if get_origin(field.annotation) is tuple else inner_models(field.annotation)
-        needed = required and field.is_required()
+        needed = required and (field.is_required() or (name in given and not inner))
         yield from _comment(field, pad, describe=not inner)
         mark = "" if needed else "# "
         if inner:
             yield f"{pad}{mark}{name}:"
-            lines = list(_fields(inner[0], depth + 1, required=needed))
+            lines = list(field_lines(inner[0], depth + 1, given.get(name, {}), required=needed))
             if name == "http" and listen:
                 lines = [line.replace("listen: null", f"listen: {listen}") for line in lines]
             yield from lines
         else:
-            yield from (f"{pad}{mark}{line}" for line in _lines(name, _example(field, defaults.get(name)), needed))
+            value = given[name] if name in given else _example(field, defaults.get(name))
+            yield from (f"{pad}{mark}{line}" for line in _lines(name, value, needed))
         if depth == 0:
             yield ""
 
@@ -70,7 +76,7 @@ def _example(field: FieldInfo, name: str | None) -> Any:
 
 
 def _lines(name: str, value: Any, needed: bool) -> list[str]:
-    """A field with its value; in a list that is needed, each mapping has a line."""
+    """Return the YAML lines that set the field `name` to `value`. A required list of mappings gets a line per item."""
     if needed and isinstance(value, list) and value and isinstance(value[0], dict):
         return [f"{name}:", *(f"  - {_flow(each)}" for each in value)]
     return [f"{name}: {_flow(value)}"]

@@ -1,4 +1,4 @@
-"""From a path to a checked configuration."""
+"""Load and validate a configuration file."""
 
 from pathlib import Path
 from typing import TypeVar
@@ -6,7 +6,7 @@ from typing import TypeVar
 from pydantic import BaseModel, ValidationError
 
 from orchestrator.config.problems import ConfigError, Problem, problems_of
-from orchestrator.config.yaml_text import YamlError, documents
+from orchestrator.config.yaml_text import MAX_BYTES, YamlError, documents
 
 Model = TypeVar("Model", bound=BaseModel)
 
@@ -14,7 +14,8 @@ Model = TypeVar("Model", bound=BaseModel)
 def load(path: Path, model: type[Model]) -> Model:
     """Read a configuration file. Raises ConfigError with everything that is wrong with it."""
     try:
-        data = path.read_bytes()
+        with path.open("rb") as stream:
+            data = stream.read(MAX_BYTES + 1)
     except OSError as error:
         reason = error.strerror or str(error)
         raise ConfigError([Problem(str(path), "", "", "", f"cannot be read: {reason}")]) from error
@@ -22,9 +23,9 @@ def load(path: Path, model: type[Model]) -> Model:
 
 
 def parse(data: bytes, model: type[Model], file: str) -> Model:
-    """Check the text of a configuration file; `file` is only its name. Raises ConfigError."""
+    """Parse and validate YAML configuration as `model`. `file` is the name used in errors. Raises ConfigError."""
     try:
-        found = documents(data)
+        found = documents(data, keep_ambiguous=True)
     except YamlError as error:
         raise ConfigError([Problem(f"{file}:{error.line}", "", "", "", error.what)]) from error
     if len(found) > 1:

@@ -1,4 +1,4 @@
-"""The file of a node agent: /etc/bgplb/node-agent.yaml."""
+"""Configuration of a node agent: /etc/bgplb/node-agent.yaml."""
 
 from typing import Annotated, ClassVar, Literal, Self
 
@@ -10,10 +10,10 @@ from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, Agent, IpAdd
 
 
 class Lan(Section):
-    """The cluster LAN: a gateway that reaches nobody there while others do is unfit."""
+    """The cluster LAN. A gateway that loses it while other gateways have it is unhealthy."""
 
     address: IpAddress = setting(
-        ..., "Address of this machine on the cluster LAN", allowed="an IPv4 or IPv6 address", example="10.10.0.11"
+        ..., "Address of this host on the cluster LAN", allowed="an IPv4 or IPv6 address", example="10.10.0.11"
     )
     interface: str | None = setting(
         None,
@@ -31,7 +31,7 @@ class Lan(Section):
 
 
 class NodeAgentConfig(Agent):
-    """A node agent makes its machine a gateway: tunnel, announcement, answers."""
+    """A node agent runs a gateway: tunnels, BGP announcements and the return path."""
 
     LISTEN: ClassVar[str] = "127.0.0.1:9179"
 
@@ -41,7 +41,7 @@ class NodeAgentConfig(Agent):
     lan: Lan = setting(..., "The cluster LAN", allowed="a mapping with at least address")
     egress: Egress | None = setting(
         None,
-        "The way of tenants' packets, where this machine has a part in it",
+        "SRv6 egress, if this host forwards tenant traffic",
         allowed="a mapping with interface, router, segments and locator",
         example={
             "interface": "eth1",
@@ -52,19 +52,19 @@ class NodeAgentConfig(Agent):
     )
     shutdown: Literal["drain", "leave"] = setting(
         "drain",
-        "On SIGTERM: `drain` hands the pools to a ready standby first, for 10 s at most; `leave` ends at once",
+        "On SIGTERM: `drain` hands the pools to a ready standby first, for 10 s at most; `leave` exits at once",
         allowed="drain or leave",
     )
 
     @model_validator(mode="after")
     def _tables_apart(self) -> Self:
-        """A tenant's VRF has none of the tables that answers go by."""
-        answers = self.tables.of_gateway
+        """Reject a tenant VRF whose routing table is one of those that the gateway reserves for return traffic."""
+        reserved = self.tables.of_gateway
         refuse(
             [
-                (f"egress.tenants.{index}.table", f"none of {answers[0]} to {answers[-1]}, which answers go by")
+                (f"egress.tenants.{index}.table", f"none of {reserved[0]} to {reserved[-1]}, the return-path tables")
                 for index, tenant in enumerate(self.egress.tenants if self.egress else ())
-                if tenant.table in answers
+                if tenant.table in reserved
             ]
         )
         return self

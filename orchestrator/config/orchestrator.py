@@ -1,4 +1,4 @@
-"""The file of an orchestrator: /etc/bgplb/orchestrator.yaml."""
+"""Configuration of an orchestrator: /etc/bgplb/orchestrator.yaml."""
 
 from typing import Annotated, ClassVar, Self
 
@@ -11,7 +11,7 @@ HostName = Annotated[str, Field(pattern=r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$
 
 
 class Kubernetes(Section):
-    """The API server that states the intent and is told what became of it."""
+    """The Kubernetes API server that manifests are read from and status is written to."""
 
     kubeconfig: AbsolutePath | None = setting(
         None, "Credentials for the API server; null: the service account of the pod", allowed="an absolute path or null"
@@ -20,23 +20,41 @@ class Kubernetes(Section):
         "metallb-system", "Namespace in which MetalLB reads its IPAddressPools", allowed=NAME_RULE, pattern=DNS_LABEL
     )
     load_balancer_class: str = setting(
-        "metallb.io/metallb",
-        "Class of the Services that MetalLB serves; empty if it was started without one",
-        allowed="a class such as metallb.io/metallb, or an empty text",
+        "auto",
+        "Class of the Services that MetalLB serves, used to explain a missing address; `auto` takes it from Services "
+        "that have an address",
+        allowed="auto, a class such as metallb.io/metallb, or an empty string for no class",
         max_length=316,
     )
     vpc_label: str = setting(
         "vpc.networking.example.net/",
         "Prefix of the label that makes a namespace the owner of a VPC; the VPC's name follows. Empty: every "
-        "namespace may use every VPC",
-        allowed="a domain and a slash, or an empty text",
+        "namespace may use every VPC. The default follows `api_group`",
+        allowed="a domain and a slash, or an empty string",
         pattern=r"^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?$",
         max_length=190,
     )
+    api_group: str = setting(
+        "networking.example.net",
+        "API group of the installed CRDs, and prefix of the Services' `eip-pool` annotation",
+        allowed="a lower-case domain with at least one dot",
+        pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)+$",
+        max_length=185,
+    )
+    follow_nodes: bool = setting(
+        True,
+        "Move pools off gateways whose Node is cordoned, excluded from load balancers or NotReady",
+        allowed="true or false",
+    )
+
+    @property
+    def vpc_label_prefix(self) -> str:
+        """`vpc_label` if it is configured, otherwise its default for `api_group`."""
+        return self.vpc_label if "vpc_label" in self.model_fields_set else f"vpc.{self.api_group}/"
 
 
 class Served(Http):
-    """Metrics and health over HTTP, and a page for people."""
+    """The orchestrator's HTTP server: metrics, health checks and the status page."""
 
     page: bool = setting(
         False,
@@ -46,7 +64,7 @@ class Served(Http):
     page_names: Annotated[tuple[HostName, ...], Field(strict=False)] = setting(
         (),
         "Host names by which the page may be opened; addresses and names without a dot always work",
-        allowed="a list of names in small letters, such as status.example.net",
+        allowed="a list of lower-case names, such as status.example.net",
     )
 
     @model_validator(mode="after")
@@ -57,7 +75,7 @@ class Served(Http):
 
 
 class OrchestratorConfig(Root):
-    """An orchestrator decides; several run, one leads."""
+    """An orchestrator assigns pools to gateways. Replicas elect one leader."""
 
     LISTEN: ClassVar[str] = "127.0.0.1:9177"
 

@@ -1,4 +1,4 @@
-"""Problems of a text that a person wrote: all of them at once, a line for each that says what is allowed."""
+"""Validation errors in configuration files and manifests: one line each, with the allowed values."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -9,17 +9,19 @@ from typing import Any, Union, get_args, get_origin
 from pydantic import BaseModel, Field, ValidationError
 from pydantic.fields import FieldInfo
 
+from orchestrator.config.yaml_text import Ambiguous, escaped
+
 NO_VALUE = object()
 """Stands for a value that was not given at all, which is not the same as `null`."""
 
 
-SENTENCES = ("host bits are set", "unknown field")
-"""Beginnings of texts that say what is wrong; all others say what a value must be."""
+SENTENCES = ("host bits are set", "unknown field", "ambiguous")
+"""Messages that start like this are printed as they are; all others follow "must be"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing that is wrong. `object` is KIND/NAME in a manifest and empty in a configuration file."""
+    """One validation error. `object` is KIND/NAME in a manifest and empty in a configuration file."""
 
     file: str
     object: str
@@ -28,13 +30,13 @@ class Problem:
     allowed: str
 
     def __str__(self) -> str:
-        """`FILE: [OBJECT: ][FIELD: ][value VALUE: must be ]ALLOWED`, on one line."""
+        """Format the error on one line, as `FILE: [OBJECT: ][FIELD: ][value VALUE: must be ]ALLOWED`."""
         text = f"must be {self.allowed}" if self.value and not self.allowed.startswith(SENTENCES) else self.allowed
-        return ": ".join(part for part in (self.file, self.object, self.field, self.value, text) if part)
+        return escaped(": ".join(part for part in (self.file, self.object, self.field, self.value, text) if part))
 
 
 class ConfigError(Exception):
-    """A configuration that cannot be used. `problems` holds every one; the text has one line each."""
+    """Raised for an invalid configuration. `problems` lists all its errors, and the message has one line for each."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = tuple(problems)
@@ -42,7 +44,7 @@ class ConfigError(Exception):
 
 
 class Relations(ValueError):
-    """Values that are fine by themselves and do not fit together: (field, what is allowed) each."""
+    """Raised when fields are valid individually but not together. `broken` lists (field, allowed values) pairs."""
 
     def __init__(self, broken: Sequence[tuple[str, str]]) -> None:
         self.broken = tuple(broken)
@@ -50,15 +52,18 @@ class Relations(ValueError):
 
 
 def refuse(broken: Sequence[tuple[str, str]]) -> None:
-    """Raise Relations if something is broken; a field may be a dotted path from the model that is checked."""
+    """Raise the cross-field validation error `Relations` if `broken` has any (field, allowed values) pairs.
+
+    A field may be a dotted path, relative to the model that is being validated.
+    """
     if broken:
         raise Relations(broken)
 
 
 def setting(default: Any, description: str, *, allowed: str, example: Any = NO_VALUE, **constraints: Any) -> Any:
-    """A field of a model: what it means, and what may stand in it, in the words that a refusal uses.
+    """Declare a pydantic field. `allowed` describes its valid values, for error messages and the reference docs.
 
-    `default` of `...` makes it required; `example` is what `config example` shows for a field without a default.
+    A `default` of `...` makes it required. `config example` shows `example` in place of the default.
     """
     extra: dict[str, Any] = {"allowed": allowed}
     if example is not NO_VALUE:
@@ -67,13 +72,13 @@ def setting(default: Any, description: str, *, allowed: str, example: Any = NO_V
 
 
 def quoted(value: Any) -> str:
-    """The value as a problem shows it: `value 'X'`, cut where it is long, on one line. A private key is never shown."""
+    """Format a value for an error as `value 'X'`, shortened and on one line. A private key is hidden."""
     if value is NO_VALUE:
         return "missing"
     text = value if isinstance(value, str) else _yaml_word(value)
     if "PRIVATE KEY" in text:
         return "value hidden"
-    text = " ".join(text.split())
+    text = escaped(text)
     return f"value '{text if len(text) <= 60 else text[:57] + '...'}'"
 
 
@@ -90,13 +95,13 @@ def _yaml_word(value: Any) -> str:
 
 
 def allowed_of(field: FieldInfo | None) -> str:
-    """Allowed values of a field, as its model says them."""
+    """Return the description of a configuration field's valid values, or "" if the field declares none."""
     extra = field.json_schema_extra if field is not None else None
     return str(extra["allowed"]) if isinstance(extra, dict) and "allowed" in extra else ""
 
 
 def inner_models(annotation: Any) -> tuple[type[BaseModel], ...]:
-    """The models within an annotation: of `X | None`, `tuple[X, ...]` and X itself it is X."""
+    """Return the pydantic model classes in a type annotation, such as X for `X`, `X | None` or `tuple[X, ...]`."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return (annotation,)
     if get_origin(annotation) in (Union, UnionType, tuple, list):
@@ -105,18 +110,18 @@ def inner_models(annotation: Any) -> tuple[type[BaseModel], ...]:
 
 
 def field_names(model: type[BaseModel]) -> tuple[str, ...]:
-    """The names under which a text may set the fields of a model."""
+    """The field names of a model as they are spelt in YAML."""
     return tuple(field.alias or name for name, field in model.model_fields.items())
 
 
 def problems_of(error: ValidationError, model: type[BaseModel], file: str, obj: str = "") -> list[Problem]:
-    """Each error of pydantic as a problem in our words."""
+    """Convert a pydantic ValidationError to a list of errors that each name the file, field and allowed values."""
     found: list[Problem] = []
     details = error.errors(include_url=False)
     for detail in details:
         loc = detail["loc"]
         if detail["type"] == "too_short" and any(d["loc"][:-1][: len(loc)] == loc for d in details):
-            continue  # only short since its items were refused, which is said already
+            continue  # follows from invalid items, which are reported themselves
         owner, field = _find(model, loc)
         cause = detail.get("ctx", {}).get("error")
         if isinstance(cause, Relations):
@@ -130,12 +135,15 @@ def problems_of(error: ValidationError, model: type[BaseModel], file: str, obj: 
         elif detail["type"] == "extra_forbidden":
             value = detail["input"]
             allowed = "unknown field; known here: " + ", ".join(field_names(owner))
+        elif isinstance(detail["input"], Ambiguous):
+            value, allowed = detail["input"], detail["input"].cause
         elif isinstance(cause, ValueError):
             value, allowed = detail["input"], str(cause)
         elif detail["type"] == "model_type" or detail["type"] == "model_attributes_type":
             value, allowed = detail["input"], _section_text(model, loc)
         else:
             value, allowed = detail["input"], _typed(detail["type"], allowed_of(field) or detail["msg"])
+            allowed += type_hint(detail["type"], value)
         found.append(Problem(file, obj, path_text(loc), _shown(loc, value), allowed))
     return found
 
@@ -145,23 +153,44 @@ _SECRET = re.compile(r"password|secret|token|private|(^|_)key(_|$)", re.IGNORECA
 
 
 def _shown(loc: tuple[int | str, ...], value: Any) -> str:
-    """The value, unless the name of its field says that it may be a secret."""
+    """Format a field's value for an error message, hiding it if the field path `loc` suggests that it is a secret."""
     if value is not NO_VALUE and any(isinstance(part, str) and _SECRET.search(part) for part in loc):
         return "value hidden"
     return quoted(value)
 
 
-TYPE_WORDS = {"int_type": "a whole number", "string_type": "a text", "bool_type": "true or false"}
+TYPE_WORDS = {"int_type": "a whole number", "string_type": "a string", "bool_type": "true or false"}
 
 
 def _typed(kind: str, allowed: str) -> str:
-    """Allowed values, with the type in front where that is what was wrong: `'254'` in quotes is no number."""
+    """Return the description `allowed`, prefixed with the expected type if the pydantic error `kind` is a type error.
+
+    Without the type, the error for a quoted number such as `'254'` would seem to reject a valid value.
+    """
     word = TYPE_WORDS.get(kind)
     return allowed if word is None or allowed.startswith(word) else f"{word}: {allowed}"
 
 
+def type_hint(kind: str, value: Any) -> str:
+    """Return a hint, such as to remove quotes, for a YAML value that failed with the pydantic error `kind`, or ""."""
+    match kind, value:
+        case "int_type", str() if re.fullmatch(r"0[0-9]+", value):
+            return "; write it without a leading zero and without quotes"
+        case "int_type" | "float_type", str() if re.fullmatch(r"[-+]?[0-9]+(\.[0-9]+)?|0x[0-9a-fA-F]+", value):
+            return "; the quotes make it a string, remove them"
+        case "bool_type", str() if value.lower() in ("true", "false", "yes", "no", "on", "off"):
+            return "; the quotes make it a string, remove them"
+        case "int_type", str() | float() if re.fullmatch(r"[0-9][-+0-9.,eEo ]*", str(value)):
+            return "; write it in decimal digits only"
+        case "string_type", bool():
+            return "; YAML reads yes, no, on, off, true and false as booleans, so quote it"
+        case "string_type", int() | float():
+            return "; YAML reads it as a number, so quote it"
+    return ""
+
+
 def path_text(loc: Iterable[int | str]) -> str:
-    """`spec.edges[0].name`"""
+    """Format a field path, such as `spec.edges[0].name`."""
     text = ""
     for part in loc:
         text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else part
@@ -169,7 +198,7 @@ def path_text(loc: Iterable[int | str]) -> str:
 
 
 def _given_or_default(value: Any, field: FieldInfo | None) -> str:
-    """A relation can be broken by a value that nobody gave."""
+    """Format a field's value for an error message, or its default if the file omits the field."""
     if value is not NO_VALUE or field is None or field.is_required() or field.default is None:
         return quoted(value)
     return quoted(field.default).replace("value", "default", 1)
@@ -183,7 +212,7 @@ def _section_text(model: type[BaseModel], loc: tuple[int | str, ...]) -> str:
 
 
 def _find(model: type[BaseModel], loc: tuple[int | str, ...]) -> tuple[type[BaseModel], FieldInfo | None]:
-    """The model that the last named part of `loc` belongs to, and its field there, if there is such a field."""
+    """Resolve the field path `loc` in `model`, and return the nested model and its field (None if it is unknown)."""
     owner, field = model, None
     for part in loc:
         if isinstance(part, int):
@@ -200,7 +229,7 @@ def _find(model: type[BaseModel], loc: tuple[int | str, ...]) -> tuple[type[Base
 
 
 def steps(path: str) -> tuple[int | str, ...]:
-    """`spec.edges.0.name` as the steps down from a model."""
+    """Split a dotted path such as `spec.edges.0.name` into keys and indices."""
     return tuple(int(part) if part.isdigit() else part for part in path.split("."))
 
 

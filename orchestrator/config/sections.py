@@ -1,4 +1,4 @@
-"""The parts that several daemons' configuration files share. Units are the last word of a name."""
+"""Defines the configuration sections that several daemons share. A field's name ends in its unit, as in `ttl_ms`."""
 
 import ipaddress
 import re
@@ -14,13 +14,13 @@ DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 NAME_RULE = "a DNS label: 1 to 63 of a-z, 0-9 and '-', not beginning or ending with '-' (RFC 1123)"
 NODE_NAME = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$"
 NODE_NAME_RULE = "a node's name: DNS labels of a-z, 0-9 and '-', joined by dots, 63 characters at most"
-"""Kubernetes takes longer ones and then can't label them, which a kubelet does with its own."""
+"""Kubernetes allows longer node names, but the kubelet copies the name into a label, which holds 63."""
 RESERVED_TABLES = {0: "unspec", 253: "default", 255: "local"}
 """Routing tables of the kernel's own that cannot be used for ours (/etc/iproute2/rt_tables)."""
 
 
 class Section(BaseModel):
-    """A part of a configuration file: unknown fields and wrong types are refused, values never change."""
+    """Base of all configuration models: immutable, and rejects unknown fields and wrong types."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False, defer_build=True)
 
@@ -39,7 +39,7 @@ def _listen_address(text: str) -> str:
 
 
 def _etcd_endpoint(text: str) -> str:
-    """A member without a scheme is taken as http, as etcd's own tools do."""
+    """Validate an etcd endpoint and return it as a URL. The scheme defaults to http, as in etcd's own tools."""
     match = re.fullmatch(r"(https?://)?(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9.-]+):([0-9]{1,5})", text)
     if match is None or not 1 <= int(match[3]) <= 65535:
         raise ValueError("http://HOST:PORT or https://HOST:PORT")
@@ -63,6 +63,8 @@ def _ipv6_address(text: str) -> str:
 def _absolute(path: Path) -> Path:
     if not path.is_absolute():
         raise ValueError("an absolute path")
+    if re.search(r"[\x00-\x1f\x7f]", str(path)):
+        raise ValueError("a path without control characters")
     return path
 
 
@@ -99,9 +101,12 @@ class Etcd(Section):
     password_file: AbsolutePath | None = setting(
         None, "File with the password of `username` in its first line", allowed="an absolute path"
     )
+    discover: bool = setting(
+        False, "Agents only: also use the other members that etcd lists, and remember them", allowed="true or false"
+    )
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         broken = []
         if (self.cert is None) != (self.key is None):
             broken.append(("key", "given with cert") if self.key is None else ("cert", "given with key"))
@@ -117,7 +122,7 @@ class Etcd(Section):
 
 
 class Lease(Section):
-    """How a daemon shows that it lives: a lease in etcd, and a heartbeat under it."""
+    """Liveness of a daemon: an etcd lease, and a heartbeat key attached to it."""
 
     ttl_ms: int = setting(
         3000,
@@ -142,7 +147,7 @@ class Lease(Section):
     )
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         broken = []
         if self.renew_every_ms * 3 > self.ttl_ms:
             broken.append(("renew_every_ms", f"at most a third of ttl_ms, {self.ttl_ms // 3} milliseconds"))
@@ -162,7 +167,7 @@ class Log(Section):
         "info", "Lowest level that is logged", allowed="debug, info, warning or error"
     )
     format: Literal["json", "console"] = setting(
-        "json", "Format of the log: one JSON object per line, or text for people", allowed="json or console"
+        "json", "Format of the log: one JSON object per line, or plain text", allowed="json or console"
     )
 
 
@@ -175,7 +180,7 @@ class Http(Section):
 
 
 class Bird(Section):
-    """Our own BIRD: a service of its own, started with `bird -f -c CONFIG_DIR/bird.conf -s SOCKET`."""
+    """Paths for bgplb's dedicated BIRD, a separate service run as `bird -f -c CONFIG_DIR/bird.conf -s SOCKET`."""
 
     socket: AbsolutePath = setting(
         Path("/run/bgplb/bird.ctl"),
@@ -197,17 +202,17 @@ class Bird(Section):
 
     @property
     def config_file(self) -> Path:
-        """bird.conf, written whole by the agent."""
+        """The path of bird.conf, BIRD's main configuration file, which the agent generates in full."""
         return self.config_dir / "bird.conf"
 
     @property
     def announce_file(self) -> Path:
-        """announce.conf: what a gateway announces."""
+        """The path of announce.conf, the BIRD configuration file with the routes that a gateway announces by BGP."""
         return self.config_dir / "announce.conf"
 
 
 class WireGuard(Section):
-    """The tunnels."""
+    """Settings of the WireGuard tunnels between edges and gateways."""
 
     backend: Literal["auto", "kernel", "userspace"] = setting(
         "auto",
@@ -228,36 +233,36 @@ class WireGuard(Section):
 
 
 class Marks(Section):
-    """Connection and packet marks of the way back."""
+    """Settings for the firewall marks that route replies back through the edge that the request came from."""
 
     mask: int = setting(
         0xFF00_0000,
         "Bits of the packet mark that bgplb may use; each edge needs one value. Other bits are left alone",
-        allowed="4 to 16 bits in a row within 32 bits, such as 0xff000000",
+        allowed="1 to 16 bits in a row within 32 bits, such as 0xff000000",
         gt=0,
         lt=1 << 32,
     )
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         ours = self.mask >> self.shift
-        if ours & (ours + 1) or not 4 <= ours.bit_length() <= 16:
-            refuse([("mask", "4 to 16 bits in a row within 32 bits, such as 0xff000000")])
+        if ours & (ours + 1) or ours.bit_length() > 16:
+            refuse([("mask", "1 to 16 bits in a row within 32 bits, such as 0xff000000")])
         return self
 
     @property
     def shift(self) -> int:
-        """Number of the lowest bit that is ours."""
+        """The position of the lowest set bit in the packet mark mask, by which mark values are shifted left."""
         return (self.mask & -self.mask).bit_length() - 1
 
     def has_room_for(self, edge_index: int) -> bool:
-        """Whether there is a value for that edge."""
+        """Return True if the packet mark mask has enough bits to give edge number `edge_index` its own mark."""
         return 0 <= edge_index < self.mask >> self.shift
 
     def value(self, edge_index: int) -> int:
-        """The mark of an edge, within the mask: 1 for the first, since 0 means no mark.
+        """Return the packet mark for traffic from edge number `edge_index`: that number plus 1, shifted into the mask.
 
-        Raises ValueError where the mask has no room for that many edges.
+        Marks start at 1 because 0 means unmarked. Raises ValueError if the mask has too few bits.
         """
         if not self.has_room_for(edge_index):
             raise ValueError(f"marks.mask {self.mask:#x} has no room for edge number {edge_index}")
@@ -281,7 +286,7 @@ class Tables(Section):
     )
     first: int = setting(
         10077,
-        f"On a gateway: first of {MAX_EDGES + 1} tables in a row, one per edge for answers, and one more",
+        f"On a gateway: first of {MAX_EDGES + 1} consecutive tables: one return path per edge, and one more",
         allowed="1 to 4294967231, and not a table of the kernel's own",
         ge=1,
         le=TOP - MAX_EDGES,
@@ -289,11 +294,11 @@ class Tables(Section):
 
     @property
     def of_gateway(self) -> range:
-        """All tables of a gateway; the last one is that of what has no service there."""
+        """A gateway's routing table ids: one per edge router, then one for pool addresses that have no service."""
         return range(self.first, self.first + MAX_EDGES + 1)
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         broken = []
         for field, number in (("main", self.main), ("signal", self.signal), ("first", self.first)):
             if number in RESERVED_TABLES:
@@ -310,7 +315,7 @@ class Tables(Section):
 
 
 class Root(Section):
-    """Sections of every daemon's file."""
+    """Base model with the configuration fields that all daemons share."""
 
     LISTEN: ClassVar[str] = ""
 
@@ -332,32 +337,32 @@ class Root(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _places(cls, data: Any) -> Any:
-        """Fill in what follows from other values, where the file leaves it open."""
+    def _derived_defaults(cls, data: Any) -> Any:
+        """Return the raw configuration with the defaults filled in that are computed from other fields' values."""
         return cls._derive(dict(data)) if isinstance(data, dict) else data
 
     @classmethod
     def _derive(cls, data: dict[str, Any]) -> dict[str, Any]:
-        _offer(data, "http", "listen", cls.LISTEN)
+        _set_default(data, "http", "listen", cls.LISTEN)
         return data
 
     @property
     def admin_socket(self) -> Path:
-        """The socket that answers `dump` and `status`."""
+        """The path of the Unix socket on which the daemon answers the CLI's `dump` and `status` requests."""
         return self.run_dir / f"{self.name}.sock"
 
 
 class Agent(Root):
-    """Sections of both agents' files."""
+    """Base model with the configuration fields that edge agents and node (gateway) agents share."""
 
     bird: Bird = setting(Bird(), "The BIRD that bgplb uses", allowed="a mapping")
     wireguard: WireGuard = setting(WireGuard(), "The tunnels", allowed="a mapping")
-    marks: Marks = setting(Marks(), "Packet marks for answers", allowed="a mapping")
+    marks: Marks = setting(Marks(), "Packet marks for the return path", allowed="a mapping")
     tables: Tables = setting(Tables(), "Routing tables", allowed="a mapping")
 
     @property
     def agent_socket(self) -> Path:
-        """The socket at which an agent shows what its machine does; an orchestrator may have the same name."""
+        """The agent's status socket. It differs from `admin_socket`, as an orchestrator may have the same name."""
         return self.run_dir / f"{self.name}.agent.sock"
 
     @classmethod
@@ -365,15 +370,15 @@ class Agent(Root):
         data = super()._derive(data)
         run_dir, state_dir = data.get("run_dir", "/run/bgplb"), data.get("state_dir", "/var/lib/bgplb")
         if isinstance(run_dir, str) and run_dir.startswith("/"):
-            _offer(data, "bird", "socket", f"{run_dir.rstrip('/')}/bird.ctl")
-            _offer(data, "bird", "config_dir", f"{run_dir.rstrip('/')}/bird")
+            _set_default(data, "bird", "socket", f"{run_dir.rstrip('/')}/bird.ctl")
+            _set_default(data, "bird", "config_dir", f"{run_dir.rstrip('/')}/bird")
         if isinstance(state_dir, str) and state_dir.startswith("/"):
-            _offer(data, "wireguard", "private_key_file", f"{state_dir.rstrip('/')}/wireguard.key")
+            _set_default(data, "wireguard", "private_key_file", f"{state_dir.rstrip('/')}/wireguard.key")
         return data
 
 
-def _offer(data: dict[str, Any], section: str, field: str, value: str) -> None:
-    """Set a field that the file leaves open, unless its section is no mapping, which is refused later."""
+def _set_default(data: dict[str, Any], section: str, field: str, value: str) -> None:
+    """Set a default for `section.field`. A section that is not a mapping is left for validation to reject."""
     given = data.get(section, {})
     if isinstance(given, dict):
         data[section] = {field: value, **given}

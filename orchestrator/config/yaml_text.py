@@ -1,6 +1,11 @@
-"""YAML as people write it into our files, read strictly: no key twice, no aliases, no surprises left for later."""
+"""The reader for all YAML and JSON input. It rejects duplicate keys and values on which YAML parsers disagree."""
 
+import codecs
+import json
+import math
+import re
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -8,84 +13,215 @@ import yaml
 
 MAX_BYTES = 1_048_576
 """A longer file is refused; a folder of a thousand pools in one file is a third of it."""
+MAX_DEPTH = 100
+MAX_ALIAS_NODES = 100_000
+"""Nodes that aliases may add to a file. Without a limit, a few lines can expand to gigabytes."""
+MAX_NUMBER_LENGTH = 100
 
 _Loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+_TAG = "tag:yaml.org,2002:"
+_PASTE_ERRORS = (
+    (re.compile("[^#]*\N{NO-BREAK SPACE}"), "a no-break space (U+00A0)"),
+    (re.compile("```"), "a Markdown code fence"),
+    (re.compile(r"\s*//"), "a // comment, which neither YAML nor JSON allows"),
+)
+_JSON_SPACE = re.compile(r"[ \t\r\n]*")
+
+
+def escaped(text: str) -> str:
+    """Replace control characters with backslash escapes, so that input cannot control a terminal or forge a line."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 class YamlError(Exception):
-    """A text that is not the YAML we read. `line` counts from 1."""
+    """Raised for YAML or JSON input that cannot be parsed. `line` is the error's line number, counted from 1."""
 
     def __init__(self, line: int, what: str) -> None:
         self.line = line
-        self.what = what
-        super().__init__(f"line {line}: {what}")
+        self.what = escaped(what)
+        super().__init__(f"line {line}: {self.what}")
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """One document of a file, and the line at which it begins."""
+    """One parsed YAML or JSON document of a file, with the number of the line at which it begins."""
 
     line: int
     value: Any
 
 
-def documents(data: bytes) -> list[Document]:
-    """All documents of a text that say something; a comment alone is none.
+@dataclass(frozen=True, slots=True)
+class Ambiguous:
+    """Stands in for a scalar that YAML parsers read differently, such as 010. It fails every field's type check."""
 
-    Raises YamlError for a syntax error, a text that is no UTF-8, a key given twice, an alias, or too long a text.
+    text: str
+    cause: str
+
+    def __str__(self) -> str:
+        """Return the scalar's original text in the YAML file."""
+        return self.text
+
+
+def decode(data: bytes, errors: str = "strict") -> str:
+    """Decode UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes. Raises YamlError."""
+    utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    try:
+        return data.decode("utf-16" if utf16 else "utf-8-sig", errors)
+    except UnicodeDecodeError as error:
+        raise YamlError(data[: error.start].count(b"\n") + 1, "the text is not UTF-8") from error
+
+
+def documents(data: bytes, *, keep_ambiguous: bool = False, yes_no: bool = True) -> list[Document]:
+    """Parse all non-empty documents of a YAML or JSON file. Keys and dates are strings. Raises YamlError.
+
+    With `keep_ambiguous`, an ambiguous scalar becomes an `Ambiguous` instead of an error. Validation can then name its
+    field, and it is harmless in an object that is skipped. Without `yes_no`, yes, no, on and off are strings.
     """
     if len(data) > MAX_BYTES:
-        raise YamlError(1, f"the file has {len(data)} bytes, at most {MAX_BYTES} are read")
+        raise YamlError(1, f"the file is larger than {MAX_BYTES} bytes; split it")
+    text = decode(data)
+    if text.lstrip().startswith("{"):
+        with suppress(ValueError, RecursionError):  # YAML in flow style, or an error that the YAML parser locates
+            return list(_json_documents(text))
+    if control := yaml.reader.Reader.NON_PRINTABLE.search(text):
+        raise YamlError(text.count("\n", 0, control.start()) + 1, f"not valid YAML: control character {control[0]}")
     try:
-        text = data.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = data[: error.start].count(b"\n") + 1
-        raise YamlError(line, "the text is not UTF-8") from error
-    try:
-        return list(_read(text))
+        return list(_Builder(text, keep_ambiguous, yes_no).documents())
     except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark or error.context_mark
-        line = mark.line + 1 if mark is not None else 1
-        raise YamlError(line, f"not valid YAML: {error.problem or error.context}") from error
-    except yaml.YAMLError as error:
-        raise YamlError(1, f"not valid YAML: {error}") from error
-    except ValueError as error:  # a date that is none, such as 2026-02-31
+        raise _syntax_error(error, text) from error
+    except (yaml.YAMLError, ValueError) as error:
         raise YamlError(1, f"not valid YAML: {error}") from error
     except RecursionError as error:
         raise YamlError(1, "nested too deeply") from error
 
 
-def _read(text: str) -> Iterator[Document]:
-    loader = _Loader(text)
-    try:
-        while loader.check_node():
-            node = loader.get_node()
-            _refuse_surprises(node)
-            value = loader.construct_document(node)
-            if value is not None:
-                yield Document(node.start_mark.line + 1, value)
-    finally:
-        loader.dispose()
+def _syntax_error(error: yaml.MarkedYAMLError, text: str) -> YamlError:
+    mark = error.problem_mark or error.context_mark
+    index = mark.line if mark is not None else 0
+    line = "".join(text.splitlines()[index : index + 1])
+    cause = error.problem or error.context
+    if re.match(r"[ -]*\t", line) and "flow" not in (error.context or ""):
+        cause = "the line is indented with a tab; use spaces"
+    else:
+        # The parser notices these only on a later line.
+        for number, earlier in enumerate(text.splitlines()[: index + 1]):
+            for pattern, what in _PASTE_ERRORS:
+                if pattern.match(earlier):
+                    return YamlError(index + 1, f"not valid YAML: {cause}; line {number + 1} has {what}")
+    return YamlError(index + 1, f"not valid YAML: {cause}")
 
 
-def _refuse_surprises(root: yaml.Node) -> None:
-    """An alias can make a small text endless, and of a key given twice only the last would count."""
-    seen: set[int] = set()
-    todo = [root]
-    while todo:
-        node = todo.pop()
-        if id(node) in seen:
-            raise YamlError(node.start_mark.line + 1, "anchors and aliases (&NAME, *NAME) are not read; write it out")
-        seen.add(id(node))
-        if isinstance(node, yaml.SequenceNode):
-            todo.extend(node.value)
-        elif isinstance(node, yaml.MappingNode):
-            keys: set[str] = set()
-            for key, value in node.value:
-                line = key.start_mark.line + 1
-                if not isinstance(key, yaml.ScalarNode):
-                    raise YamlError(line, "a key must be a plain word")
-                if key.value in keys:
-                    raise YamlError(line, f"the key '{key.value}' is given twice")
-                keys.add(key.value)
-                todo.append(value)
+def _json_documents(text: str) -> Iterator[Document]:
+    """Parse concatenated JSON values, as jq prints them. YAML allows neither those nor escaped surrogate pairs."""
+    decoder = json.JSONDecoder(object_pairs_hook=_unique_keys)
+    start, end, line = 0, 0, 1
+    while (space := _JSON_SPACE.match(text, end)) and space.end() < len(text):
+        line += text.count("\n", start, space.end())
+        start = space.end()
+        value, end = decoder.raw_decode(text, start)
+        json.dumps(value, ensure_ascii=False, allow_nan=False).encode()  # raises for NaN and lone surrogates
+        if value is not None:
+            yield Document(line, value)
+
+
+def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    mapping = dict(pairs)
+    if len(mapping) < len(pairs):
+        raise ValueError("duplicate key")
+    return mapping
+
+
+def _error(node: yaml.Node, what: str) -> YamlError:
+    return YamlError(node.start_mark.line + 1, what)
+
+
+class _Builder:
+    """Turns PyYAML's node graph into plain values, with limits on nesting and alias expansion."""
+
+    def __init__(self, text: str, keep_ambiguous: bool, yes_no: bool) -> None:
+        self._loader = _Loader(text)
+        self._keep_ambiguous, self._yes_no = keep_ambiguous, yes_no
+        self._budget = len(text) + MAX_ALIAS_NODES
+
+    def documents(self) -> Iterator[Document]:
+        try:
+            while self._loader.check_node():
+                node = self._loader.get_node()
+                if (value := self._value(node, 0)) is not None:
+                    yield Document(node.start_mark.line + 1, value)
+        finally:
+            self._loader.dispose()
+
+    def _value(self, node: yaml.Node, depth: int) -> Any:
+        self._budget -= 1 + len(node.value) // 16  # repeating a long string is costly too
+        if self._budget < 0:
+            raise _error(node, "aliases (*NAME) expand to too much data")
+        if depth > MAX_DEPTH:
+            raise _error(node, "nested too deeply, or an alias refers to itself")
+        match node, node.tag.removeprefix(_TAG):
+            case yaml.ScalarNode(), "str" | "timestamp" | "value" | "merge":
+                return node.value
+            case yaml.ScalarNode(), "int" | "float" | "bool" | "null" | "binary" as tag:
+                return self._scalar(node, tag)
+            case yaml.SequenceNode(), "seq":
+                return [self._value(item, depth + 1) for item in node.value]
+            case yaml.MappingNode(), "map":
+                return self._mapping(node, depth + 1)
+        raise _error(node, f"the tag {node.tag.replace(_TAG, '!!'):.60} is not supported here; remove it")
+
+    def _mapping(self, node: yaml.Node, depth: int) -> dict[str, Any]:
+        own: dict[str, Any] = {}
+        merged: dict[str, Any] = {}
+        for key, item in node.value:
+            if not isinstance(key, yaml.ScalarNode) or not key.tag.startswith(_TAG):
+                raise _error(key, "a key must be a plain word; is this a template that was not rendered?")
+            if key.value in own:
+                raise _error(key, f"the key '{key.value:.60}' is given twice")
+            value = self._value(item, depth)
+            if key.tag != f"{_TAG}merge":
+                own[key.value] = value
+                continue
+            for source in reversed(value) if isinstance(value, list) else [value]:
+                if not isinstance(source, dict):
+                    raise _error(key, "'<<' must merge a mapping or a list of mappings")
+                if both := own.keys() & source.keys():
+                    raise _error(
+                        key, f"ambiguous: parsers differ on whether '<<' overrides '{min(both):.60}'; put '<<' first"
+                    )
+                merged |= source
+        return merged | own
+
+    def _scalar(self, node: yaml.Node, tag: str) -> Any:
+        text = node.value
+        if tag == "bool" and not self._yes_no and text.lower() in ("yes", "no", "on", "off"):
+            return text
+        if tag == "int" and text.count(":") == 7:
+            return text  # an IPv6 address without letters, which YAML 1.1 takes for a number in base 60
+        if tag in ("int", "float") and (cause := _ambiguity(text, tag)):
+            return self._ambiguous(node, cause)
+        try:
+            value = self._loader.yaml_constructors[node.tag](self._loader, node)
+            if tag == "null" and text.lower() not in ("", "~", "null"):
+                raise ValueError(text)
+        except (ValueError, LookupError) as error:
+            raise _error(node, f"the value is not a valid !!{tag}; remove the tag, or quote the value") from error
+        if isinstance(value, float) and not math.isfinite(value):
+            return self._ambiguous(node, "YAML reads this as infinity or NaN; write a finite number")
+        return value
+
+    def _ambiguous(self, node: yaml.Node, cause: str) -> Ambiguous:
+        cause = f"ambiguous: {cause}, or quote it if the field takes text"
+        if not self._keep_ambiguous:
+            raise _error(node, f"value '{node.value:.60}': {cause}")
+        return Ambiguous(node.value, cause)
+
+
+def _ambiguity(number: str, tag: str) -> str:
+    """Return why YAML parsers would disagree on the value of the literal `number`, or "" if they agree."""
+    if len(number) > MAX_NUMBER_LENGTH:
+        return "too many digits for a number; shorten it"
+    if ":" in number:
+        return "YAML 1.1 reads digits with colons as a number in base 60; write a plain number"
+    if tag == "int" and re.fullmatch(r"[-+]?0+[1-9][0-9]+", number.replace("_", "").strip()):
+        return "a leading zero makes a number octal in YAML 1.1; remove the zero"
+    return ""

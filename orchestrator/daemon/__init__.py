@@ -1,1 +1,1 @@
-"""Parts that every daemon has, whatever it does: process, clock, log, state on disk, metrics and an admin socket."""
+"""Infrastructure common to all daemons: process setup, clock, logging, state files, metrics and admin socket."""

@@ -1,4 +1,4 @@
-"""The admin socket: a daemon answers what it knows, one JSON object a line, to whoever may open the socket.
+"""The admin socket: a line-delimited JSON query interface on a Unix socket, protected by file permissions.
 
 A request is `{"cmd": "dump", "history": 5}`; the answer is one line, `{"error": "..."}` when it cannot be given.
 """
@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from orchestrator.daemon.asking import AdminError, CommandRefused
+from orchestrator.daemon.admin_client import AdminError, CommandRefused
 
 SOCKET_MODE = 0o660
 MAX_REQUEST_BYTES = 4096
@@ -20,7 +20,7 @@ REQUEST_TIMEOUT_S = 10.0
 MAX_CONNECTIONS = 16
 
 Command = Callable[[Mapping[str, Any]], Awaitable[object]]
-"""Takes the whole request, gives what is sent back as JSON. Raises CommandRefused for one it can't serve."""
+"""A request handler. Returns the JSON-serialisable reply, or raises CommandRefused."""
 
 
 class AdminServer:
@@ -33,9 +33,9 @@ class AdminServer:
         self._open = 0
 
     async def start(self) -> None:
-        """Begin to listen. Raises AdminError when the folder cannot be written to or another process answers there.
+        """Start listening. Raises AdminError if the directory is not writable or another process serves the socket.
 
-        The socket gets its mode before its name, so that nobody gets in between.
+        The socket is bound under a temporary name and renamed once its mode is set.
         """
         if self._path.is_socket() and await _answers(self._path):
             raise AdminError(f"{self._path}: another process serves this socket; stop it, or use another name")
@@ -66,11 +66,11 @@ class AdminServer:
                         return
                     answer = await self._answer(line)
                     if writer.is_closing():
-                        return  # the caller is gone; to write would be a RuntimeError of uvloop's
+                        return  # the client is gone, and uvloop would raise RuntimeError on write
                     writer.write(answer + b"\n")
                     await writer.drain()
         except (TimeoutError, ConnectionError):
-            pass  # the caller is silent or gone: nobody is left to be told
+            pass  # the client timed out or disconnected
         finally:
             self._open -= 1
             writer.close()
@@ -96,7 +96,7 @@ class AdminServer:
 
 
 def history_asked(request: Mapping[str, Any], most: int = 200) -> int:
-    """How many moves and orders a request for a dump wants. Raises CommandRefused for anything but 0 to `most`."""
+    """Return the number of history entries that a dump request asks for. Raises CommandRefused outside 0..most."""
     wanted = request.get("history", 0)
     if not isinstance(wanted, int) or isinstance(wanted, bool) or not 0 <= wanted <= most:
         raise CommandRefused(f"history is a whole number of 0 to {most}")
@@ -104,7 +104,7 @@ def history_asked(request: Mapping[str, Any], most: int = 200) -> int:
 
 
 async def _answers(path: Path) -> bool:
-    """Whether somebody accepts connections there; a socket that a killed process left does not."""
+    """Whether a process accepts connections on the socket, as opposed to a stale socket file."""
     try:
         async with asyncio.timeout(1.0):
             _, writer = await asyncio.open_unix_connection(path)
@@ -115,7 +115,7 @@ async def _answers(path: Path) -> bool:
 
 
 async def _read_line(reader: asyncio.StreamReader) -> bytes | None:
-    """One line without its end; None when the other side has closed, or sends a line that is too long."""
+    """Read one request line and return it without the newline. Returns None at EOF or if the line is too long."""
     try:
         return (await reader.readuntil(b"\n")).rstrip(b"\n")
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):

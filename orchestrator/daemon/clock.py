@@ -1,4 +1,4 @@
-"""The machine's own clocks: the one for arithmetic, and the time of day for people."""
+"""System clocks: monotonic time for timers, and wall time for display."""
 
 import time
 from datetime import UTC, datetime
@@ -8,15 +8,15 @@ _TICK_S = 0.001
 
 
 class BootClock:
-    """CLOCK_BOOTTIME and the event loop's sleep."""
+    """A monotonic clock that reads CLOCK_BOOTTIME and sleeps on the asyncio event loop."""
 
     def now(self) -> float:
-        """Seconds since boot, suspend included."""
+        """Return the seconds since boot, including time spent suspended."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)
 
     async def sleep(self, seconds: float) -> None:
-        """Wait; never less than that, and up to two milliseconds more."""
-        import asyncio  # not for who only wants to know the time: that is most of what a command does
+        """Sleep for at least `seconds`, and up to two milliseconds more."""
+        import asyncio  # imported late: it would dominate the start-up time of most CLI commands
 
         until = self.now() + seconds
         await asyncio.sleep(seconds + _TICK_S if seconds > 0 else 0)
@@ -30,7 +30,7 @@ def wall_ms() -> int:
 
 
 def iso(wall_ms: int) -> str | None:
-    """Unix milliseconds as RFC 3339 in UTC; None for 0, which means that nobody noted it."""
+    """Format Unix milliseconds as RFC 3339 in UTC. Returns None for 0, which means unset."""
     if not wall_ms:
         return None
     return datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -1,7 +1,7 @@
-"""The text of all metrics: made beside the daemon's work, a little at a time, and once for all who ask.
+"""Renders Prometheus metrics in small batches and caches the result.
 
-With a thousand pools it is half a megabyte, and takes longer to make than a whole failover may take. Whoever may read
-it may ask as often as he likes.
+With a thousand pools the text is half a megabyte, and rendering it at once would block the event loop for longer than a
+failover may take. The cache bounds the cost of frequent scrapes.
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,23 +12,23 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.samples import Sample
 
 from fsm.ports import Clock
-from orchestrator.daemon.fresh import Fresh
+from orchestrator.daemon.response_cache import Fresh
 
 AT_ONCE = 50
-"""Samples that are written in one go: less than a millisecond's work."""
+"""Samples per batch: less than a millisecond of work."""
 PAUSE_S = 0.002
-"""Between two goes the daemon does what it has to."""
+"""Pause between batches, in which the daemon's other tasks run."""
 
 
 class Exposition:
-    """The metrics of a registry, as Prometheus reads them. Gauges of one name may come in several pieces."""
+    """Renders a registry in Prometheus text format. A collector may yield one gauge family in several parts."""
 
     def __init__(self, registry: CollectorRegistry, clock: Clock) -> None:
         self._registry, self._clock = registry, clock
         self._fresh = Fresh(self._make, clock)
 
     async def text(self) -> bytes:
-        """All metrics, at most a second old."""
+        """Return all metrics in Prometheus text format, from a cache that is at most a second old."""
         return await self._fresh.text()
 
     async def _make(self) -> bytes:
@@ -37,14 +37,14 @@ class Exposition:
             family = families.setdefault(metric.name, [])
             for samples in _pieces(metric):
                 text = _text(metric, samples)
-                # The two lines that say what it is stand before its first piece only.
+                # Only a family's first batch keeps the HELP and TYPE lines.
                 family.append(text.split(b"\n", 2)[2] if family else text)
                 await self._clock.sleep(PAUSE_S)
         return b"".join(piece for family in families.values() for piece in family)
 
 
 class _One:
-    """A collector of one metric."""
+    """Wraps a single Prometheus metric family as a collector, so that it can be rendered on its own."""
 
     def __init__(self, metric: Metric) -> None:
         self._metric = metric
@@ -54,7 +54,7 @@ class _One:
 
 
 def _pieces(metric: Metric) -> Iterable[Sequence[Sample]]:
-    """Its samples, some at a time. Of the other types one sample may belong to the next, and they are few."""
+    """Split a gauge's samples into batches. Other types stay whole: their samples are few and interdependent."""
     if metric.type != "gauge" or not metric.samples:
         return (metric.samples,)
     return (metric.samples[start : start + AT_ONCE] for start in range(0, len(metric.samples), AT_ONCE))

@@ -1,4 +1,4 @@
-"""Rights that every daemon gives up before it does anything else."""
+"""Drops a daemon's privileges at start-up."""
 
 import ctypes
 import os
@@ -15,29 +15,29 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True, slots=True)
 class Privileges:
-    """The capabilities that a daemon keeps: `always` in effect, or only `at_times`, while it enters a namespace."""
+    """Capabilities that a daemon keeps: `always` are effective, `at_times` are raised only to enter a namespace."""
 
     always: frozenset[Capability] = frozenset()
     at_times: frozenset[Capability] = frozenset()
 
 
 ORCHESTRATOR = Privileges()
-"""It writes to etcd, its state and a socket: no capability at all."""
+"""The orchestrator uses only etcd, its state directory and sockets, so it needs no capability."""
 
 EDGE = Privileges(frozenset({Capability.NET_ADMIN, Capability.NET_RAW}))
 
 NODE = Privileges(EDGE.always, frozenset({Capability.SYS_ADMIN}))
-"""The probes' responder lives in a network namespace, which is made anew whenever it is found missing."""
+"""SYS_ADMIN is needed to recreate the probe responder's network namespace whenever it is missing."""
 
 
 def harden(privileges: Privileges) -> None:
-    """Give up what the daemon does not need. Call it while the process has one thread.
+    """Drop the privileges that the daemon does not need. Call it while the process has only one thread.
 
     - no core file and no reading of its memory by others of the same user (PR_SET_DUMPABLE, RLIMIT_CORE): keys and
       passwords are in it;
-    - files that it makes are for its own user, unless it says otherwise for one that holds no secret;
-    - nothing it starts gains a right by a set-user-id bit or file capability (PR_SET_NO_NEW_PRIVS);
-    - capabilities as in `privileges`, for itself and what it starts.
+    - new files are private to the daemon's user by default (umask 077);
+    - child processes gain no privilege from a set-user-id bit or file capability (PR_SET_NO_NEW_PRIVS);
+    - the daemon and its children keep only the capabilities in `privileges`.
 
     Raises KernelRefused.
     """
@@ -49,7 +49,7 @@ def harden(privileges: Privileges) -> None:
 
 
 def make_folder(path: Path) -> None:
-    """Make a folder that others may enter, with those above it: BIRD, or an operator who may use a socket in it."""
+    """Create a directory and missing parents with mode 0755, so that BIRD and operators can reach sockets in it."""
     for folder in reversed([path, *path.parents]):
         if not folder.exists():
             folder.mkdir(exist_ok=True)

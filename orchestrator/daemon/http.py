@@ -1,4 +1,4 @@
-"""/metrics, /healthz and /readyz over HTTP, and whatever else a daemon hands in."""
+"""HTTP server for /metrics, /healthz, /readyz and a daemon's additional routes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -25,7 +25,7 @@ REASONS = {
 
 
 class Reply(NamedTuple):
-    """An answer; `fields` are those of its head beyond type and length."""
+    """An HTTP response. `kind` is the content type, and `fields` are additional headers."""
 
     status: int
     kind: str
@@ -33,10 +33,10 @@ class Reply(NamedTuple):
     fields: Mapping[str, str] = {}
 
 
-NO_HTTP = Reply(400, TEXT, b"a request of HTTP/1.1, please\n")
+NO_HTTP = Reply(400, TEXT, b"expected an HTTP/1.1 request\n")
 
 Site = Callable[[str, Mapping[str, str]], Awaitable[Reply | None]]
-"""Takes a path and the fields of a request's head, by name in small letters. Gives None for a path that it has not."""
+"""Handler for additional routes. Takes the path and the headers (lower-case names); returns None for a 404."""
 
 
 class HttpError(Exception):
@@ -44,16 +44,16 @@ class HttpError(Exception):
 
 
 class HttpServer:
-    """Answers on one address until closed.
+    """Serves HTTP on one address until closed.
 
-    `ready` says in a few words what is missing, or gives "" when the daemon does its work; it is called at each
-    request of /readyz. /healthz answers as long as the loop runs. `site` has all other paths.
+    `ready` is called for each /readyz request and returns why the daemon is not ready, or "". /healthz succeeds as long
+    as the event loop runs. `site` handles all other paths.
     """
 
     def __init__(
         self, listen: str, registry: CollectorRegistry, ready: Callable[[], str], clock: Clock, site: Site | None = None
     ) -> None:
-        """`listen` is ADDRESS:PORT, an IPv6 address in brackets; port 0 lets the kernel choose."""
+        """Set up a server for `listen`: ADDRESS:PORT, with IPv6 in brackets. Port 0 lets the kernel choose."""
         host, _, port = listen.rpartition(":")
         self._host = host.removeprefix("[").removesuffix("]")
         self._port = int(port)
@@ -63,7 +63,7 @@ class HttpServer:
         self._site = site
         self._server: asyncio.Server | None = None
         self._open: dict[asyncio.StreamWriter, None] = {}
-        """Connections, the eldest first."""
+        """Open connections, oldest first."""
 
     @property
     def port(self) -> int:
@@ -71,7 +71,7 @@ class HttpServer:
         return int(self._server.sockets[0].getsockname()[1]) if self._server and self._server.sockets else 0
 
     async def start(self) -> None:
-        """Begin to listen. Raises HttpError if the address cannot be taken."""
+        """Start accepting HTTP connections. Raises HttpError if the configured listen address cannot be bound."""
         try:
             self._server = await asyncio.start_server(self._serve, self._host, self._port, limit=MAX_HEAD_BYTES)
         except OSError as error:
@@ -86,32 +86,34 @@ class HttpServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._open) >= MAX_CONNECTIONS:
-            self._end_eldest()
+            self._abort_oldest()
         self._open[writer] = None
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 reply, head_only = await self._reply(reader)
                 if writer.is_closing():
-                    return  # the caller is gone; to write would be a RuntimeError of uvloop's
+                    return  # the client is gone, and uvloop would raise RuntimeError on write
                 writer.write(_head(reply) + (b"" if head_only else reply.body))
                 writer.close()
                 await writer.wait_closed()
         except (TimeoutError, ConnectionError):
-            pass  # the caller is slow or gone: nobody is left to be told
+            pass  # the client timed out or disconnected
         finally:
             self._open.pop(writer, None)
-            writer.transport.abort()  # what it did not take in time is not kept for it
+            writer.transport.abort()  # discard any unsent data
 
-    def _end_eldest(self) -> None:
-        """An honest question takes milliseconds. Were newcomers refused, whoever holds all connections and says nothing
-        would make a daemon that works look dead to those who start it anew for that.
+    def _abort_oldest(self) -> None:
+        """Abort the oldest connection to make room.
+
+        Real requests take milliseconds. Refusing new connections instead would let idle clients fail the liveness probe
+        of a healthy daemon.
         """
-        eldest = next(iter(self._open))
-        del self._open[eldest]
-        eldest.transport.abort()
+        oldest = next(iter(self._open))
+        del self._open[oldest]
+        oldest.transport.abort()
 
     async def _reply(self, reader: asyncio.StreamReader) -> tuple[Reply, bool]:
-        """The answer, and whether only its head is wanted."""
+        """Read one request. Returns the response, and whether the method was HEAD."""
         try:
             first, *others = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
         except (asyncio.LimitOverrunError, asyncio.IncompleteReadError):

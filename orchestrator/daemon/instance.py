@@ -1,26 +1,26 @@
-"""Identity of this installation: a UUID in its state directory, held by one process at a time."""
+"""Identifies a daemon across restarts by a UUID in its state directory, which only one process may use at a time."""
 
 import fcntl
 import os
 from collections.abc import Callable
 from pathlib import Path
 
-from dataplane.host import wholefile
+from dataplane.host import atomic_file
 
 
 class InstanceError(Exception):
-    """The state directory can't be used, or another process of this name runs on this machine."""
+    """The daemon cannot lock its state directory or network namespace: the lock file is unusable or already held."""
 
 
 class Instance:
-    """The UUID, and the lock on its file: it is free again when this process ends, however it ends."""
+    """Holds the UUID that identifies a daemon across restarts, and locks its file until the process exits."""
 
     def __init__(self, state_dir: Path, make_id: Callable[[], str]) -> None:
-        """Raises InstanceError."""
+        """Lock `state_dir/instance` and read its UUID, or create one with `make_id`. Raises InstanceError."""
         self.path = state_dir / "instance"
         try:
             state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | wholefile.NO_LINK, 0o600)
+            self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | atomic_file.NO_LINK, 0o600)
         except OSError as error:
             raise InstanceError(f"{self.path}: {error.strerror}: state_dir must be a folder we may write") from error
         try:
@@ -36,5 +36,5 @@ class Instance:
         self.id = text
 
     def close(self) -> None:
-        """Release the lock."""
+        """Release the lock on the instance file, so that another process can use the state directory."""
         os.close(self._descriptor)

@@ -1,4 +1,4 @@
-"""The log: one line an event on standard error, JSON or for people, and never a secret in it."""
+"""Structured logging to standard error, as JSON or console text, with secrets redacted."""
 
 import logging
 import re
@@ -14,16 +14,16 @@ from orchestrator.daemon.log_stream import LossyStream
 REDACTED = "(redacted)"
 _SECRET_WORDS = frozenset({"key", "password", "passphrase", "secret", "token"})
 _HARMLESS = frozenset({"public_key", "store_key", "password_file", "private_key_file", "key_file"})
-"""Names with such a word whose value is public: keys that are made to be shown, places, and keys of etcd."""
+"""Field names that contain a secret word but hold public values: public keys, file paths and etcd keys."""
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 
 def configure(level: str, format_: str, *, role: str, name: str, stream: TextIO | None = None) -> None:
-    """Set the log of this process up; `level` and `format_` as in the configuration's section `log`.
+    """Set up logging. `level` and `format_` come from the configuration's `log` section.
 
-    Every line carries `role` and `name`. Lines of libraries go the same way, from `warning` on. Without `stream` it is
-    standard error, which is never waited for.
+    Every line carries `role` and `name`. Library logs are included from `warning` up. The default stream is standard
+    error, written without blocking.
     """
     out = stream if stream is not None else cast(TextIO, LossyStream(sys.stderr.fileno()))
     shared: list[Any] = [
@@ -53,7 +53,7 @@ def configure(level: str, format_: str, *, role: str, name: str, stream: TextIO 
 
 
 def failed() -> None:
-    """Write the exception that is being handled, with its place: an error that nobody foresaw."""
+    """Log the exception being handled as an internal error, with its traceback."""
     structlog.get_logger().error("internal error", exc_info=True)
 
 
@@ -64,7 +64,7 @@ def _renderer(format_: str, out: TextIO) -> Any:
 
 
 def redact(logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Hide the value of whatever is named like a secret, at any depth. A structlog processor."""
+    """Return the log event with the values of secret-named fields redacted, at any depth. A structlog processor."""
     return {name: _clean(str(name), value) for name, value in event.items()}
 
 
@@ -87,7 +87,7 @@ def _clean(name: str, value: Any) -> Any:
 
 
 def transition(type_: str, name: str, entry: HistoryEntry) -> dict[str, Any]:
-    """The fields of the one line that a transition gets: `log.info("transition", **transition(...))`."""
+    """Return the log fields of a state transition: `log.info("transition", **transition(...))`."""
     fields: dict[str, Any] = {
         "machine": f"{type_}/{name}",
         "from": entry.from_state,

@@ -1,7 +1,7 @@
-"""Where the log goes, without ever holding up or ending the process that writes it.
+"""A log stream that never blocks or raises.
 
-Who reads a log may be asleep, gone, or out of space. A daemon that waits for him, or dies of him, is a worse loss than
-some lines: what is not taken at once is dropped, and said to be once somebody reads again.
+The reader may be stalled, gone or out of disk space, and losing lines is better than stalling the daemon. Lines that
+cannot be written at once are dropped, and their count is logged when writing resumes.
 """
 
 import io
@@ -10,23 +10,23 @@ import os
 import select
 
 AT_ONCE = select.PIPE_BUF
-"""Bytes that a pipe takes without blocking if it takes any: 4096 on Linux, and a page is what it calls writable."""
+"""Bytes that a writable pipe accepts without blocking: 4096 on Linux."""
 
 
 class LossyStream(io.TextIOBase):
-    """A text stream on a descriptor. Lines are whole or not there, but for one that a reader left in the middle."""
+    """A non-blocking text stream on a descriptor. Drops whole lines, unless the reader stalls in mid-line."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._ready = select.poll()
         self._ready.register(descriptor, select.POLLOUT)
         self._torn = False
-        """The last line has no end."""
+        """Whether the last line was only partly written."""
         self.lost = 0
-        """Lines that were dropped and not spoken of yet."""
+        """Dropped lines that have not been reported yet."""
 
     def write(self, text: str) -> int:
-        """Write what is taken at once; never raises OSError, and never waits."""
+        """Write the text or drop it. Never blocks or raises OSError."""
         if self.lost and self._put(self._notice()):
             self.lost = 0
         if self.lost or not self._put(text):
@@ -34,28 +34,28 @@ class LossyStream(io.TextIOBase):
         return len(text)
 
     def flush(self) -> None:
-        """Nothing is kept back."""
+        """Do nothing: the stream is unbuffered."""
 
     def isatty(self) -> bool:
-        """Whether people read it as it comes."""
+        """Whether the descriptor is a terminal."""
         return os.isatty(self._descriptor)
 
     def _notice(self) -> str:
-        said = {"event": "lines of the log were lost", "lines": self.lost, "level": "warning"}
-        return json.dumps(said, separators=(",", ":")) + "\n"
+        notice = {"event": "lines of the log were lost", "lines": self.lost, "level": "warning"}
+        return json.dumps(notice, separators=(",", ":")) + "\n"
 
     def _put(self, text: str) -> bool:
-        """Whether all of it was taken."""
+        """Write as much as possible without blocking. Returns whether everything was written."""
         data = (("\n" if self._torn else "") + text).encode("utf-8", "replace")
-        begun = 0
+        written = 0
         try:
-            while begun < len(data) and self._takes():
-                begun += os.write(self._descriptor, data[begun : begun + AT_ONCE])
+            while written < len(data) and self._writable():
+                written += os.write(self._descriptor, data[written : written + AT_ONCE])
         except OSError:
-            pass  # gone, or out of space: like one that takes nothing
-        self._torn = (self._torn and begun == 0) or 0 < begun < len(data)
-        return begun == len(data)
+            pass  # a closed pipe or a full disk is treated like a stalled reader
+        self._torn = (self._torn and written == 0) or 0 < written < len(data)
+        return written == len(data)
 
-    def _takes(self) -> bool:
-        """Whether it takes something without making us wait. A file always does."""
+    def _writable(self) -> bool:
+        """Whether the descriptor is writable without blocking. A regular file always is."""
         return any(event & select.POLLOUT for _, event in self._ready.poll(0))

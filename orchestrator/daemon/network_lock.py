@@ -1,4 +1,4 @@
-"""One agent for each network: two would take each other's tunnels, rules and tables for leftovers of their own."""
+"""Allows one agent per network namespace. Two would remove each other's tunnels, rules and tables as orphans."""
 
 import errno
 import fcntl
@@ -8,18 +8,16 @@ from pathlib import Path
 from orchestrator.daemon.instance import InstanceError
 
 LOCK_FILE = Path("/run/bgplb-network.lock")
-"""Whatever an agent's configuration says, this is where it is. Only root can open it, so nobody else can hold it."""
+"""A fixed path, independent of configuration. Only root can open it, so no other user can hold the lock."""
 
 
 def take_network(path: Path = LOCK_FILE) -> int:
-    """Take this network for the caller; the descriptor that holds it, until it is closed or the process ends.
+    """Lock this network namespace. Returns a descriptor that holds the lock until it is closed or the process ends.
 
-    What is locked is one byte of the file, at the number of the network's namespace: machines that share a `/run` have
-    a byte each, nothing is left behind, and no program that is started inherits it (fcntl(2), record locks).
+    It is a record lock (fcntl(2)) on one byte, at the namespace's inode number. Namespaces that share `/run` therefore
+    do not conflict, nothing is left behind, and child processes do not inherit it.
 
-    Raises:
-        InstanceError: an agent, of whatever role and name, has it.
-
+    Raises InstanceError if any other agent holds it.
     """
     number = Path("/proc/self/ns/net").stat().st_ino
     held = -1
@@ -31,10 +29,10 @@ def take_network(path: Path = LOCK_FILE) -> int:
             os.close(held)
         if error.errno not in (errno.EACCES, errno.EAGAIN) or held < 0:
             raise InstanceError(
-                f"{path}: {error.strerror}: the agent must run as root, with a /run of root's"
+                f"{path}: {error.strerror}: the agent must run as root, and root must own /run"
             ) from error
         raise InstanceError(
-            "another agent of bgplb looks after this machine's network (one, edge agent or node agent, is all that a "
-            "machine can have): stop that one, or start this one on its own machine"
+            "another agent of bgplb manages this host's network (a host runs only one agent, "
+            "edge or node): stop it, or start this one on another host"
         ) from error
     return held

@@ -1,4 +1,4 @@
-"""Process of a daemon: clock, store, signals, exit codes, and garbage collection out of the way."""
+"""A daemon's process setup: event loop, signals, exit codes and garbage collector tuning."""
 
 import asyncio
 import errno
@@ -7,7 +7,6 @@ import signal
 import time
 import uuid
 from collections.abc import Coroutine
-from importlib.metadata import version
 from typing import Any
 
 import structlog
@@ -15,7 +14,7 @@ import uvloop
 
 from birdctl.errors import BirdError
 from dataplane.errors import DataplaneError, FeatureMissing, KeyFileError, ProgramMissing
-from orchestrator.daemon.asking import AdminError
+from orchestrator.daemon.admin_client import AdminError
 from orchestrator.daemon.hardening import Privileges, harden
 from orchestrator.daemon.http import HttpError
 from orchestrator.daemon.instance import InstanceError
@@ -23,8 +22,9 @@ from orchestrator.daemon.state_file import StateFileError
 from orchestrator.store.port import StoreError
 from orchestrator.store.records import RecordError
 from orchestrator.store.registration import NameTaken
+from orchestrator.version import build_version
 
-VERSION = version("bgplb")
+VERSION = build_version()
 
 DONE, BAD_INPUT, UNREACHABLE, REFUSED, PREREQUISITE = 0, 3, 5, 6, 8
 
@@ -43,24 +43,24 @@ _CODES: tuple[tuple[type[Exception], int], ...] = (
     (BirdError, UNREACHABLE),
     (DataplaneError, REFUSED),
 )
-"""Errors that end a daemon with one sentence, and its exit code; the first that fits counts."""
+"""Exit codes of expected errors, which are logged without a traceback. The first match applies."""
 
 
 def stamp() -> str:
-    """The time of day, RFC 3339 in UTC, for records that people read."""
+    """Return the current UTC time in RFC 3339 format, for display in records."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
 
 
 def new_id() -> str:
-    """A UUID for a new installation."""
+    """Return a random UUID, used to identify a newly installed daemon or a newly initialised etcd store."""
     return str(uuid.uuid4())
 
 
 def run(main: Coroutine[Any, Any, int], privileges: Privileges | None = None) -> int:
-    """Run a daemon's coroutine; what it can't go on with becomes one log line and an exit code.
+    """Run a daemon's main coroutine, turning an expected fatal error into one log line and an exit code.
 
-    With `privileges` the whole process first gives up all others, for good. The event loop is uvloop's: a daemon at
-    rest does little but wait, for hundreds of small messages a second (docs/decisions/0027, 0028).
+    With `privileges`, the process first drops all others permanently. uvloop is used because an idle daemon's cost is
+    mostly event loop overhead, for hundreds of small messages a second (docs/decisions/0028).
     """
     try:
         if privileges is not None:
@@ -72,7 +72,7 @@ def run(main: Coroutine[Any, Any, int], privileges: Privileges | None = None) ->
     except Exception as error:  # noqa: BLE001 - `_ended` raises again what it does not know
         return _ended(error)
     finally:
-        main.close()  # of use only if it was never begun
+        main.close()  # avoids a warning if it was never started
 
 
 def _ended(error: BaseException) -> int:
@@ -87,7 +87,7 @@ def _ended(error: BaseException) -> int:
 
 
 def _sentence(error: BaseException) -> str:
-    """One sentence; a file that the configuration names and that can't be read is told by its name."""
+    """Format a fatal error as one line, naming the file if there is one."""
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
         return f"{error.filename}: can't be written: {error.strerror}; make room for it, or correct the mount"
     if isinstance(error, OSError) and error.filename:
@@ -96,7 +96,7 @@ def _sentence(error: BaseException) -> str:
 
 
 def until_signalled() -> asyncio.Event:
-    """An event that SIGTERM and SIGINT set."""
+    """Install handlers for SIGTERM and SIGINT, and return an event that either signal sets."""
     asked = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -105,7 +105,7 @@ def until_signalled() -> asyncio.Event:
 
 
 def settle_memory() -> None:
-    """Start-up is over: what it left is never looked at again, and collections become rare.
+    """Exclude start-up objects from garbage collection, and make collections rare.
 
     A full collection of a started daemon takes several milliseconds, which is as long as a whole failover's decision.
     """
@@ -115,10 +115,7 @@ def settle_memory() -> None:
 
 
 async def first_end(*tasks: asyncio.Task[Any]) -> None:
-    """Wait until the first of them ends, cancel the others, and raise what it raised.
-
-    Tasks here are for ever, but for the one that waits for a signal.
-    """
+    """Wait until one task ends, cancel the others, and propagate that task's exception."""
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:

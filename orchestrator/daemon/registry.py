@@ -1,4 +1,4 @@
-"""A registry whose metrics are made when they are asked for, and those that every daemon has."""
+"""A Prometheus registry that computes metrics at scrape time, and the metrics common to all daemons."""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -11,25 +11,25 @@ from orchestrator.daemon.process import VERSION
 
 
 class Collected:
-    """A collector that makes its metrics when it is asked."""
+    """A collector that calls `make` on each scrape."""
 
     def __init__(self, make: Callable[[], Iterable[Metric]]) -> None:
         self._make = make
 
     def collect(self) -> Iterable[Metric]:
-        """All of them."""
+        """Compute the current metrics."""
         return self._make()
 
 
 def registry_of(make: Callable[[], Iterable[Metric]]) -> CollectorRegistry:
-    """A registry with these metrics alone."""
+    """Return a Prometheus registry that exposes only the metrics that `make` produces on each scrape."""
     registry = CollectorRegistry()
     registry.register(Collected(make))
     return registry
 
 
 def common_metrics(etcd: Etcd | None = None) -> Iterator[Metric]:
-    """Metrics of every daemon: which version it is, and when the certificates end that it has for etcd."""
+    """Yield the build version and the expiry times of the daemon's etcd certificates."""
     build = GaugeMetricFamily("bgplb_build_info", "Always 1; the label has the running version", labels=["version"])
     build.add_metric([VERSION], 1)
     yield build
@@ -39,9 +39,9 @@ def common_metrics(etcd: Etcd | None = None) -> Iterator[Metric]:
         labels=["file"],
     )
     for path in (etcd.ca, etcd.cert) if etcd is not None else ():
-        from orchestrator.store.certificates import first_end  # only where somebody asks
+        from orchestrator.store.certificates import first_end  # import cryptography only on a scrape
 
-        with suppress(OSError, ValueError):  # a file that can't be read is a problem of its own
+        with suppress(OSError, ValueError):  # an unreadable file is reported elsewhere
             if path is not None:
                 ends.add_metric([str(path)], first_end(path).timestamp())
     yield ends

@@ -1,67 +1,84 @@
-"""The process that shares connections: `python -m orchestrator.daemon.sharing FOLDER`, and its start and end.
+"""The conntrack sync process, `python -m orchestrator.daemon.sharing FOLDER`, and its supervisor in the node agent.
 
-It outlives the agent that started it, as connections do. It ends when `FOLDER/sharing.json` is gone, and holds
-`FOLDER/lock` while it runs.
+The process outlives the agent, as flows do. It holds `FOLDER/lock`, and exits when `FOLDER/sharing.json` is removed.
 """
 
 import asyncio
 import fcntl
 import os
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
-from dataplane.conntrack.order import STATUS, WANTED, Sharing, Status, read, read_status
+from dataplane.conntrack.control import HEARTBEAT, STATUS, WANTED, Sharing, Status, read, read_status
 from dataplane.conntrack.sync import Sync
 from dataplane.errors import DataplaneError, KernelRefused, KernelTimeout
-from dataplane.host import wholefile
+from dataplane.host import atomic_file
+from dataplane.host.capabilities import Capability
 from dataplane.host.programs import go_to_background, start_module_detached
 from fsm.ports import Clock
 from orchestrator.daemon.clock import BootClock
+from orchestrator.daemon.hardening import Privileges, harden
 
 LOCK = "lock"
-_START_DEADLINE_S, _END_DEADLINE_S, _LOOK_EVERY_S = 10.0, 5.0, 0.05
+_START_DEADLINE_S, _END_DEADLINE_S, _POLL_S = 10.0, 5.0, 0.05
 
 
 class SessionSync:
-    """One such process, of this `version`, whose files are in `folder`."""
+    """Starts, reconfigures and stops the conntrack sync process, whose control files are in `folder`.
 
-    def __init__(self, folder: Path, clock: Clock, version: str) -> None:
-        self._folder, self._clock, self._version, self._turn = folder, clock, version, asyncio.Lock()
+    A process of another bgplb `version` is replaced. `key_file` is the WireGuard key from which its TLS key is derived,
+    and `certificate` is the TLS certificate that the agent has published.
+    """
+
+    def __init__(self, folder: Path, clock: Clock, version: str, key_file: str = "", certificate: str = "") -> None:
+        self._folder, self._clock, self._lock = folder, clock, asyncio.Lock()
+        self._version, self._key_file, self._certificate = version, key_file, certificate
 
     async def ensure(self, wanted: Sharing | None) -> bool:
-        """Have it share this, or end; whether it had to be started. Raises DataplaneError."""
-        async with self._turn:
-            return await self._ensure(replace(wanted, version=self._version) if wanted is not None else None)
+        """Run the conntrack sync process with the configuration `wanted`, or stop it if that is None.
+
+        Returns whether a new process was started. Raises DataplaneError.
+        """
+        if wanted is not None:
+            wanted = replace(wanted, version=self._version, key_file=self._key_file, certificate=self._certificate)
+        async with self._lock:
+            return await self._ensure(wanted)
 
     async def _ensure(self, wanted: Sharing | None) -> bool:
         file = self._folder / WANTED
         if wanted is None:
             file.unlink(missing_ok=True)
-            await self._ended()
+            await self._wait_for_exit()
             return False
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
             before = read(self._folder)
-            if before is None or before.fixed != wanted.fixed:
+            if before is None or wanted.needs_restart(before):
                 file.unlink(missing_ok=True)
-                await self._ended()  # it can't go on with these
+                await self._wait_for_exit()
             if wanted != before:
-                wholefile.write(file, msgspec.json.encode(wanted))
+                atomic_file.write(file, msgspec.json.encode(wanted))
         except OSError as error:
             raise KernelRefused(error.errno or 0, f"write {file}") from error
-        if self._runs():
+        if self._is_running():
             return False
         await start_module_detached(__name__, str(self._folder), deadline_s=_START_DEADLINE_S)
         return True
 
     def status(self) -> Status | None:
-        """Its own word on what it did, None while it does not run."""
+        """Return the conntrack sync process's last status, or None before it starts and after a clean exit."""
         return read_status(self._folder)
 
-    def _runs(self) -> bool:
+    def heartbeat(self) -> None:
+        """Tell the sync process that the agent is managing the session addresses (see `dataplane.conntrack.fence`)."""
+        with suppress(OSError):  # no directory yet, or it is full; the addresses still expire
+            atomic_file.write(self._folder / HEARTBEAT, msgspec.json.encode(self._clock.now()), durable=False)
+
+    def _is_running(self) -> bool:
         try:
             lock = os.open(self._folder / LOCK, os.O_RDWR)
         except FileNotFoundError:
@@ -74,17 +91,21 @@ class SessionSync:
             os.close(lock)
         return False
 
-    async def _ended(self) -> None:
+    async def _wait_for_exit(self) -> None:
         until = self._clock.now() + _END_DEADLINE_S
-        while self._runs():
+        while self._is_running():
             if self._clock.now() > until:
-                raise KernelTimeout("end the sharing of connections", _END_DEADLINE_S)
-            await self._clock.sleep(_LOOK_EVERY_S)
-        (self._folder / LOCK).unlink(missing_ok=True)
+                raise KernelTimeout("stop the conntrack sync process", _END_DEADLINE_S)
+            await self._clock.sleep(_POLL_S)
+        for name in (LOCK, HEARTBEAT):
+            (self._folder / name).unlink(missing_ok=True)
 
 
 def main(arguments: list[str]) -> int:
-    """Begin in the foreground, and go on in the background once all is open."""
+    """Run the conntrack sync process on the control directory `arguments[0]`, and return its exit code.
+
+    It opens its sockets before it daemonises, so that the node agent sees any start-up error.
+    """
     folder = Path(arguments[0])
     lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
     try:
@@ -92,16 +113,17 @@ def main(arguments: list[str]) -> int:
         wanted = read(folder)
         if wanted is None:
             return 0
+        harden(Privileges(frozenset({Capability.NET_ADMIN, Capability.NET_RAW})))
         sync = Sync(folder, wanted, BootClock())
     except (OSError, ValueError, DataplaneError) as error:
         sys.stderr.write(f"{error}\n")
         return 1
-    (folder / STATUS).unlink(missing_ok=True)  # of one that was killed
+    (folder / STATUS).unlink(missing_ok=True)  # left by a process that was killed
     go_to_background()
     try:
         sync.run()
     except (OSError, DataplaneError):
-        return 1  # the agent begins anew
+        return 1  # the agent starts a new process
     finally:
         (folder / STATUS).unlink(missing_ok=True)
     return 0

@@ -1,12 +1,12 @@
-"""Small files that must survive: written beside, synced, renamed, and the folder synced."""
+"""Reads and atomically writes small state files that must survive a power failure."""
 
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from dataplane.host import wholefile
-from orchestrator.store.records import RecordError, decode, encode
+from dataplane.host import atomic_file
+from orchestrator.store.records import RecordError, UnsupportedFormat, decode, encode
 
 T = TypeVar("T")
 
@@ -16,7 +16,7 @@ class StateFileError(Exception):
 
 
 class DamagedStateError(StateFileError):
-    """A state file that holds what nobody can use. `what`: where, and why."""
+    """A state file is corrupt. `what` gives the location and the cause."""
 
     def __init__(self, what: str) -> None:
         super().__init__(f"{what}; move the file away to begin without it")
@@ -24,9 +24,9 @@ class DamagedStateError(StateFileError):
 
 
 def read(path: Path) -> bytes | None:
-    """Content of the file; None when there is none. Raises StateFileError."""
+    """Return a state file's content, or None if it does not exist. Raises StateFileError."""
     try:
-        return wholefile.read(path)
+        return atomic_file.read(path)
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -34,21 +34,28 @@ def read(path: Path) -> bytes | None:
 
 
 def load(path: Path, type_: type[T], default: T) -> T:
-    """The record in the file, or `default` when there is no file. Raises DamagedStateError."""
+    """Return the record in a state file, or `default` if there is no file. Raises as `read` and `parse` do."""
     data = read(path)
     if data is None:
         return default
+    return parse(data, type_, str(path))
+
+
+def parse(data: bytes, type_: type[T], where: str) -> T:
+    """Decode saved state. Raises DamagedStateError if it is corrupt, and StateFileError if it has a newer schema."""
     try:
-        return decode(data, type_, str(path))
+        return decode(data, type_, where)
+    except UnsupportedFormat as error:
+        raise StateFileError(f"{error}. A newer version wrote this file, and it was left unchanged") from error
     except RecordError as error:
         raise DamagedStateError(str(error)) from error
 
 
 def load_or_begin(load: Callable[[], T], default: T, *files: Path) -> tuple[T, str]:
-    """State by `load`, and nothing; or `default`, and why, once the files that are damaged are out of the way.
+    """Call `load` to read a daemon's saved state and return `(state, "")`, or `(default, reason)` if it is corrupt.
 
-    Their names end in `.damaged` then. For those who can begin without a past: an edge does it as another incarnation.
-    Raises StateFileError where they can't be read, or not be moved.
+    In that case `files` are renamed to `*.damaged`. This is for daemons that can start without saved state; an edge
+    reports the loss when it registers in etcd. Raises StateFileError if the files cannot be read or renamed.
     """
     try:
         return load(), ""
@@ -63,7 +70,7 @@ def load_or_begin(load: Callable[[], T], default: T, *files: Path) -> tuple[T, s
 
 
 def save(path: Path, value: object) -> None:
-    """Make the file hold the record, durably: when this returns, a power cut does not lose it.
+    """Write a record to the file atomically and durably.
 
     About 0.5 ms on a local disk. Raises StateFileError.
     """
@@ -71,9 +78,9 @@ def save(path: Path, value: object) -> None:
 
 
 def write(path: Path, content: bytes) -> None:
-    """Make this the file's content, durably and whole or not at all. Raises StateFileError."""
+    """Replace the file's content atomically and durably. Raises StateFileError."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        wholefile.write(path, content)
+        atomic_file.write(path, content)
     except OSError as error:
         raise StateFileError(f"{path}: can't be written: {error.strerror}; is the disk full?") from error

@@ -1,1 +1,1 @@
-"""The doctor: what a machine, its daemons and a cluster need, checked one by one, each failure with its cure."""
+"""The checks of `bgplb doctor` for a host, its daemons and a cluster. Every failure comes with a suggested fix."""

@@ -1,7 +1,7 @@
-"""Everything that helps whoever looks into a case from afar, in one archive, and no secret of anybody's.
+"""Builds the support bundle, which must contain no secrets.
 
-Files are not copied: what is in them is written anew from what was read, so that only known fields get in. Keys and
-passwords are in files of their own, which nothing here opens.
+Configuration is serialised from its parsed form instead of being copied, so only known fields are included. Keys and
+passwords are in separate files, which this module never opens.
 """
 
 import io
@@ -16,7 +16,7 @@ from dataplane.host.programs import Program, run
 from orchestrator.doctor.files import Config
 
 LONGEST_S = 20.0
-"""For one program. To read a journal from a slow disk takes the longest."""
+"""Timeout per command, sized for reading a journal from a slow disk."""
 ASKED: Mapping[str, tuple[Program, tuple[str, ...]]] = {
     "kernel/links.json": ("ip", ("-json", "-details", "-statistics", "link")),
     "kernel/addresses.json": ("ip", ("-json", "address")),
@@ -26,30 +26,30 @@ ASKED: Mapping[str, tuple[Program, tuple[str, ...]]] = {
     "kernel/routes-ipv6.json": ("ip", ("-json", "-6", "route", "show", "table", "all")),
     "kernel/nftables.txt": ("nft", ("list", "table", "inet", "bgplb")),
 }
-"""What is asked of the kernel, by the name that it gets. Of nftables our own table alone: the others are not ours."""
+"""Commands that dump kernel state, by file name in the bundle. Only bgplb's own nftables table is included."""
 LINES = "5000"
-"""Newest lines of a daemon's journal: some hours, and a day where little happens."""
+"""Journal lines per daemon: several hours, or a day on a quiet system."""
 Json = dict[str, Any]
 
 
 async def machine_files(configurations: Mapping[str, Config]) -> AsyncIterator[tuple[str, str]]:
-    """Files on this machine, by name: configurations, what the kernel has, and the journal of each daemon."""
+    """Yield (file name, content) for this host's configuration, kernel state and daemon journals."""
     for role, config in configurations.items():
         yield f"configuration/{role}.json", config.model_dump_json(indent=2)
     journals = {f"journal/bgplb-{role}.txt": f"bgplb-{role}" for role in (*configurations, "bird") if role != "cli"}
     arguments = ("--no-pager", "--output=short-iso-precise", f"--lines={LINES}")
-    of_daemons: dict[str, tuple[Program, tuple[str, ...]]] = {
+    journal_commands: dict[str, tuple[Program, tuple[str, ...]]] = {
         name: ("journalctl", (*arguments, f"--unit={unit}")) for name, unit in journals.items()
     }
-    for name, (program, asked) in {**ASKED, **of_daemons}.items():
+    for name, (program, argv) in {**ASKED, **journal_commands}.items():
         try:
-            yield name, await run(program, *asked, deadline_s=LONGEST_S)
+            yield name, await run(program, *argv, deadline_s=LONGEST_S)
         except KernelError as error:
-            yield name, f"not to be had: {error}\n"
+            yield name, f"unavailable: {error}\n"
 
 
 def archive(name: str, files: Mapping[str, str], now_s: int) -> bytes:
-    """A tar archive, compressed, with all of the files in a folder of that name."""
+    """Return a .tar.gz archive with `files` in a top-level folder called `name`."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as tar:
         for path, text in files.items():
@@ -61,5 +61,5 @@ def archive(name: str, files: Mapping[str, str], now_s: int) -> bytes:
 
 
 def as_json(found: Json | list[Json]) -> str:
-    """A view as a file of its own."""
+    """Serialise a document as indented JSON."""
     return json.dumps(found, indent=2, ensure_ascii=False) + "\n"

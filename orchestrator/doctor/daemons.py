@@ -1,4 +1,4 @@
-"""Checks of what runs: each daemon by its own socket, and BIRD by its."""
+"""Checks of the running daemons and BIRD, through their control sockets."""
 
 import asyncio
 from collections.abc import Iterator
@@ -8,67 +8,70 @@ from birdctl.client import BirdClient
 from birdctl.commands import Bird
 from birdctl.errors import BirdError
 from orchestrator.config.sections import Agent, Root
-from orchestrator.daemon.asking import AdminError, CommandRefused, ask
+from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
+from orchestrator.daemon.clock import wall_ms
 from orchestrator.daemon.process import VERSION
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
+from orchestrator.doctor.network import path_faults, tunnel_advice
 
 CURES = {
-    "tunnel-known": "look at the edge: 'bgplb status' must name this gateway, and an EdgeGateway choose it",
+    "tunnel-known": "check that an EdgeGateway selects this gateway, and that 'bgplb status' on the edge lists it",
     "marks": "give marks.mask more bits, on edge and gateways alike",
     "forwarding": "find what turns it off (grep -r forward /etc/sysctl.d); the agent turns it on again",
-    "tunnels": "journalctl -u bgplb-node-agent shows why; the agent tries again by itself",
+    "ipv6": "set net.ipv6.conf.all.disable_ipv6=0 and net.ipv6.conf.default.disable_ipv6=0, also in /etc/sysctl.d",
+    "tunnels": "journalctl -u bgplb-node-agent shows why; the agent retries automatically",
     "egress": "use a kernel with SRv6 and VRF (CONFIG_IPV6_SEG6_LWTUNNEL, CONFIG_NET_VRF), such as Debian's",
-    "fabric-mtu": "give every interface on the way that MTU, or lower egress.mtu on nodes and gateways alike",
-    "connections": "wait some seconds; if it stays, see that the cluster LAN carries 239.192.0.77, UDP port 3780",
-    "answer-routes": "find what removes them (another routing daemon?); the agent puts them back",
-    "answer-rules": "find what removes them (another routing daemon?); the agent puts them back",
-    "nft": "find what flushes the rules (a firewall's restart?); the agent puts them back",
-    "foreign-marks": "run the command that is given there; bgplb leaves foreign rules alone",
+    "fabric-mtu": "set that MTU on every interface in the path, or lower egress.mtu on nodes and gateways alike",
+    "connections": "if this persists, check that the gateways reach each other on TCP port 3780",
+    "answer-routes": "find what removes them (another routing daemon?); the agent restores them",
+    "answer-rules": "find what removes them (another routing daemon?); the agent restores them",
+    "nft": "find what flushes the rules (a firewall's restart?); the agent restores them",
+    "foreign-marks": "run the command shown above; bgplb leaves foreign rules alone",
+    "cni-marks": "set that mask in node-agent.yaml and restart the agent; see docs/kubernetes.md",
     "ipvs-answers": "sysctl net.ipv4.vs.snat_reroute=1, also in /etc/sysctl.d",
-    "lan-reverse-path": "set the value that is given there, also in /etc/sysctl.d",
-    "store-loss": "change either of the two",
+    "lan-reverse-path": "set the value shown above, also in /etc/sysctl.d",
+    "store-loss": "change one of the two settings",
     "lan-address": "correct lan.address in node-agent.yaml, or the interface",
     "bird": "systemctl restart bgplb-bird; journalctl -u bgplb-bird shows why",
     "kernel": "journalctl -u bgplb-node-agent shows more",
 }
-"""By precondition of a gateway."""
+"""Suggested fix for each gateway precondition."""
 
 
 async def check_bird(config: Agent) -> list[Finding]:
-    """Our BIRD answers, and is one that we can speak with."""
+    """Check that bgplb's BIRD instance responds and is a supported version."""
     client = BirdClient(config.bird.socket, timeout_s=1.0, read_only=True)
     try:
         status = await Bird(client).status()
     except BirdError as error:
         if not config.bird.config_file.exists():
-            text = "nothing to do yet: the agent writes its file when edge and gateway know of each other"
-            return [
-                skipped("bird", text, "if that stays so, look at what is said of the agent below, and at the others")
-            ]
-        return [fail("bird", str(error), "systemctl enable --now bgplb-bird; journalctl -u bgplb-bird tells more")]
+            text = "not configured yet: the agent writes BIRD's configuration once edge and gateway have registered"
+            return [skipped("bird", text, "if this persists, see the agent's findings below and check its peers")]
+        return [fail("bird", str(error), "systemctl enable --now bgplb-bird; journalctl -u bgplb-bird shows more")]
     finally:
         await client.close()
-    if status.version.startswith("2."):
-        return [ok("bird", f"version {status.version} answers")]
-    return [fail("bird", f"{config.bird.socket} is that of BIRD {status.version}", "install BIRD 2: package bird2")]
+    if status.version.startswith(("2.", "3.")):
+        return [ok("bird", f"version {status.version} is running")]
+    return [fail("bird", f"{config.bird.socket} belongs to BIRD {status.version}", "upgrade to BIRD 2 or 3")]
 
 
 async def check_daemon(role: str, config: Root) -> list[Finding]:
-    """A daemon runs, is the installed version, and has nothing to complain of."""
+    """Check that a daemon is running, matches the installed version and reports no problems."""
     path = config.agent_socket if isinstance(config, Agent) else config.admin_socket
     unit = f"bgplb-{role}"
     try:
         version, status = [await asyncio.to_thread(ask, path, {"cmd": about}) for about in ("version", "status")]
     except (AdminError, CommandRefused) as error:
-        return [fail(role, str(error), f"systemctl enable --now {unit}; journalctl -u {unit} shows why it ended")]
+        return [fail(role, str(error), f"systemctl enable --now {unit}; journalctl -u {unit} shows why it exited")]
     try:
-        found, runs = [*_problems(role, status), *_gateway(role, status), *_edge(role, status)], version["version"]
-    except (KeyError, TypeError, AttributeError):  # of a version that answered in another form
-        found, runs = [], "another version"
-    if runs != VERSION:
-        text = f"{runs} runs, {VERSION} is installed"
+        found, running = [*_problems(role, status), *_gateway(role, status), *_edge(role, status)], version["version"]
+        found += [*path_faults(status), *await _tunnels(role, status)]
+    except (KeyError, TypeError, AttributeError):  # another version's response format
+        found, running = [], "another version"
+    if running != VERSION:
+        text = f"{running} is running, {VERSION} is installed"
         found.append(warn(role, text, f"systemctl restart {unit}; no traffic is lost"))
-    return [ok(role, f"{config.name} runs"), *found]
+    return [ok(role, f"{config.name} is running"), *found]
 
 
 def _problems(role: str, status: Any) -> Iterator[Finding]:
@@ -77,7 +80,7 @@ def _problems(role: str, status: Any) -> Iterator[Finding]:
 
 
 def _gateway(role: str, status: Any) -> Iterator[Finding]:
-    """Preconditions of a gateway, each with its own cure."""
+    """Yield a finding, with a suggested fix, for each failed readiness check in a node agent's status."""
     if role != "node-agent":
         return
     for text in (text for gateway in status["gateways"] for text in gateway["not_ready"]):
@@ -89,16 +92,28 @@ def _gateway(role: str, status: Any) -> Iterator[Finding]:
 
 
 def _edge(role: str, status: Any) -> Iterator[Finding]:
-    """What an edge does: the kernel's route of each pool leads to its owner."""
+    """Check in an edge agent's status that the kernel routes every pool to the gateway that owns it."""
     if role != "edge-agent":
         return
     pools = status["pools"]
-    lacking = [f"{pool['name']} to {pool['owner']}" for pool in pools if pool["state"] != "installed" and pool["owner"]]
-    if lacking:
-        text = f"the kernel has no route of ours for {', '.join(lacking)}"
-        yield fail("routes", text, "journalctl -u bgplb-edge-agent shows what is in the way")
+    missing = [f"{pool['name']} to {pool['owner']}" for pool in pools if pool["state"] != "installed" and pool["owner"]]
+    if missing:
+        text = f"the kernel has no bgplb route for {', '.join(missing)}"
+        yield fail("routes", text, "journalctl -u bgplb-edge-agent shows why")
     elif pools:
-        yield ok("routes", f"{len(pools)} of {len(pools)} pools lead to their owner")
-    for gateway in (one for one in status["gateways"] if one["session"] != "up" or one["not_ready"]):
-        text = f"gateway {gateway['name']}: {', '.join(gateway['not_ready'])}"
-        yield warn("gateways", text, f"run this on {gateway['name']}; let its UDP port in here")
+        yield ok("routes", f"{len(pools)} of {len(pools)} pools routed to their owner")
+
+
+async def _tunnels(role: str, status: Any) -> list[Finding]:
+    """Return a warning with a fix for each unusable gateway in an edge agent's status; none for other roles."""
+    found = []
+    for gateway in status["gateways"] if role == "edge-agent" else ():
+        name, up = gateway["name"], gateway["session"] == "up"
+        if up and not gateway["not_ready"]:
+            continue
+        if up or gateway.get("probe") == "passing":
+            fix = f"the tunnel works: run 'bgplb doctor' on {name}"
+        else:
+            fix = await tunnel_advice(name, wall_ms() / 1000)
+        found.append(warn("gateways", f"gateway {name}: {', '.join(gateway['not_ready'])}", fix))
+    return found

@@ -1,4 +1,4 @@
-"""Checks of files: configurations, and the certificates and keys that they name."""
+"""Checks of configuration files, and of the certificates and keys they refer to."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -13,7 +13,7 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.config.sections import Etcd, Root
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.store.auth import OWN
-from orchestrator.store.opening import as_daemon
+from orchestrator.store.connect import as_daemon
 from orchestrator.store.secret_files import SecretFileError
 
 Config = CliConfig | Root
@@ -23,17 +23,17 @@ MODELS: dict[str, type[Config]] = {
     "node-agent": NodeAgentConfig,
     "cli": CliConfig,
 }
-"""Files in /etc/bgplb, by the names that they have there."""
+"""Configuration model for each /etc/bgplb/NAME.yaml."""
 USERS = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node", "cli": "operator"}
-"""The second word of a user's name in etcd."""
+"""The ROLE part of the etcd user name bgplb-ROLE-NAME."""
 SOON_DAYS = 30
-"""A certificate that ends within so many days is told of."""
+"""Warn about certificates that expire within this many days."""
 
 
 def read_configurations(folder: Path) -> tuple[dict[str, Config], list[Finding]]:
-    """The configurations of this machine by role, and what is to be said of each."""
+    """Load the configuration files in `folder`; return the valid ones by file stem, and a check result per file."""
     found: dict[str, Config] = {}
-    said: list[Finding] = []
+    findings: list[Finding] = []
     for role, model in MODELS.items():
         path = folder / f"{role}.yaml"
         if not path.exists():
@@ -41,14 +41,14 @@ def read_configurations(folder: Path) -> tuple[dict[str, Config], list[Finding]]
         try:
             found[role] = load(path, model)
         except ConfigError as error:
-            said.append(fail("configuration", str(error), f"correct it, then: bgplb config check {role} {path}"))
+            findings.append(fail("configuration", str(error), f"correct it, then: bgplb config check {role} {path}"))
         else:
-            said.append(ok("configuration", str(path)))
-    return found, said
+            findings.append(ok("configuration", str(path)))
+    return found, findings
 
 
 def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
-    """What a role shows etcd: readable by it alone, of the right user, and valid for a while."""
+    """Check the etcd credentials of the program `role`, such as "node-agent": permissions, user name and expiry."""
     etcd = config.etcd
     if etcd.endpoints[0].startswith("http:"):
         text = f"{role} connects to etcd without TLS: anybody on the network path can move pools"
@@ -58,8 +58,8 @@ def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
         with as_daemon(role, etcd):
             pass
     except SecretFileError as error:
-        what, _, cure = str(error.strerror).partition(": ")
-        yield fail("log-in", f"{error.filename}: {what}", cure or "write it anew")
+        what, _, fix = str(error.strerror).partition(": ")
+        yield fail("log-in", f"{error.filename}: {what}", fix or "recreate the file")
         return
     except PermissionError as error:
         yield skipped("log-in", f"{error.filename}: only {role} or root may read it", "run this as root")
@@ -80,26 +80,27 @@ def _dates(etcd: Etcd, now_ms: int) -> Iterator[Finding]:
         found = load_pem_x509_certificates(path.read_bytes())
         begin, end = max(each.not_valid_before_utc for each in found), min(each.not_valid_after_utc for each in found)
         days = (end - now).days
-        anew = "issue a new one and copy it over the old one, no restart needed"
+        renew = "run 'bgplb renew', or issue a new one and copy it over the old one, no restart needed"
         if now < begin:
-            yield fail("certificates", f"{path} begins on {begin:%Y-%m-%d}", "set this machine's clock")
+            yield fail("certificates", f"{path} is not valid until {begin:%Y-%m-%d}", "check the system clock")
         elif end <= now:
-            yield fail("certificates", f"{path} ended on {end:%Y-%m-%d}", anew)
+            yield fail("certificates", f"{path} expired on {end:%Y-%m-%d}", renew)
         elif days < SOON_DAYS:
-            yield warn("certificates", f"{path} ends on {end:%Y-%m-%d}", anew)
+            yield warn("certificates", f"{path} expires on {end:%Y-%m-%d}", renew)
         else:
-            yield ok("certificates", f"{path} until {end:%Y-%m-%d}")
+            yield ok("certificates", f"{path} valid until {end:%Y-%m-%d}")
 
 
 def _user(role: str, config: Config, cert: Path) -> Iterator[Finding]:
-    """Etcd takes the common name for the user, and gives each user his own part of the store."""
+    """Check the certificate's common name, which etcd uses as the user name for access control."""
     from cryptography.x509 import load_pem_x509_certificate
     from cryptography.x509.oid import NameOID
 
     named = load_pem_x509_certificate(cert.read_bytes()).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     user = str(named[0].value) if named else ""
-    wanted = f"{OWN}{USERS[role]}-" + (str(config.name) if isinstance(config, Root) else "")
-    good = user == wanted if isinstance(config, Root) else bool(user)
+    expected = f"{OWN}{USERS[role]}-" + (str(config.name) if isinstance(config, Root) else "")
+    # A gateway that joined by token has "_" and a digest of its key after the name.
+    good = user.partition("_")[0] == expected if isinstance(config, Root) else bool(user)
     if not good:
-        text = f"{cert} is for the user {user or '(none)'}, and {role} has to be {wanted}"
-        yield fail("log-in", text, f"issue one with the common name {wanted}")
+        text = f"{cert} is for the user {user or '(none)'}, and {role} has to be {expected}"
+        yield fail("log-in", text, f"issue one with the common name {expected}")

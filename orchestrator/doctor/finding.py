@@ -1,11 +1,11 @@
-"""Outcome of a check: a word, a sentence, and what to do."""
+"""The result type of doctor checks."""
 
 from dataclasses import dataclass
 from enum import StrEnum
 
 
 class Word(StrEnum):
-    """Outcomes, from good to bad. SKIPPED: nothing is known, since something stood in the way."""
+    """Severity, from best to worst. SKIPPED means that the check could not run."""
 
     OK = "ok"
     SKIPPED = "skipped"
@@ -15,7 +15,7 @@ class Word(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One line of the report. `part` is what was looked at, `cure` what to do; empty where all is well."""
+    """The result of one check. `part` is the component, `word` the severity, and `cure` the suggested fix, if any."""
 
     part: str
     word: Word
@@ -24,20 +24,20 @@ class Finding:
 
 
 def ok(part: str, text: str) -> Finding:
-    """It is as it should be."""
+    """Report a check that passed."""
     return Finding(part, Word.OK, text)
 
 
 def fail(part: str, text: str, cure: str) -> Finding:
-    """Something does not work, or will not."""
+    """Report a check that failed; `cure` is the suggested fix."""
     return Finding(part, Word.FAIL, text, cure)
 
 
 def warn(part: str, text: str, cure: str) -> Finding:
-    """It works, and may not for long."""
+    """Report a risk that has not caused a failure yet; `cure` is the suggested fix."""
     return Finding(part, Word.WARN, text, cure)
 
 
 def skipped(part: str, text: str, cure: str) -> Finding:
-    """It could not be looked at."""
+    """Report a check that could not run; `cure` says how to enable it."""
     return Finding(part, Word.SKIPPED, text, cure)

@@ -1,1 +1,1 @@
-"""What people want: manifests, checked one by one and together, from a folder that is read when nobody writes."""
+"""Parses and validates manifests (Kubernetes-style YAML) into the intent: the operator's desired configuration."""

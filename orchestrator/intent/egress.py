@@ -1,17 +1,19 @@
-"""`spec` of the kinds for tenants that leave to the internet: the way out, and who may take it."""
+"""The `spec` models of NetworkGateway and NetworkEgressPolicy."""
 
 import ipaddress
 from typing import Annotated, Self
 
-from pydantic import Field, model_validator
+from pydantic import ConfigDict, Field, model_validator
 
 from fsm import segments
 from orchestrator.config.problems import refuse, setting
 from orchestrator.config.sections import NAME_RULE
-from orchestrator.intent.fields import Check, Manifest, Name, cel_text, prefix
+from orchestrator.intent.addresses import ROUTABLE
+from orchestrator.intent.fields import RULES, Check, Manifest, Name, cel_text, prefix
 
 LOCATOR_RULE = "an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48"
 _within = prefix(LOCATOR_RULE, {6: (segments.SHORTEST, segments.LONGEST)})
+PAIR_RULE = "poolRef and egressSID together, or neither for a gateway without egress"
 INNER_RULE = "an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits"
 
 
@@ -28,20 +30,24 @@ _UNUSABLE = " && ".join(f"!cidr({cel_text(str(net))}).containsIP(cidr(self).ip()
 Locator = Annotated[
     str, Check(_locator, f"{_within.rule} && {_UNUSABLE}", LOCATOR_RULE, _within.expression, _within.longest)
 ]
-Inner = Annotated[str, prefix(INNER_RULE, {4: (10, 30), 6: (segments.SHORTEST, segments.LONGEST)})]
+Inner = Annotated[str, prefix(INNER_RULE, {4: (10, 30), 6: (segments.SHORTEST, segments.LONGEST)}), ROUTABLE]
 
 
 class NetworkGatewayManifestSpec(Manifest):
-    """A way out: a public address, and the segment that leads to it."""
+    """A public SNAT address and the SRv6 locator that leads to it. With neither, the gateway offers no egress."""
+
+    model_config = ConfigDict(
+        json_schema_extra={RULES: [{"rule": "has(self.poolRef) == has(self.egressSID)", "message": PAIR_RULE}]}
+    )
 
     pool_ref: Name = setting(
-        ...,
+        "",
         "Name of the EIPPool with the tenants' public addresses; the gateway that owns it forwards their packets",
         allowed=NAME_RULE,
     )
     egress_sid: Locator = setting(
-        ...,
-        "IPv6 prefix (locator) of the SRv6 segments that tenants' packets are sent to",
+        "",
+        "IPv6 prefix (locator) of the SRv6 segments that tenants' packets are sent to. Set together with poolRef",
         allowed=LOCATOR_RULE,
         alias="egressSID",
     )
@@ -55,6 +61,8 @@ class NetworkGatewayManifestSpec(Manifest):
 
     @model_validator(mode="after")
     def _fits(self) -> Self:
+        if bool(self.pool_ref) != bool(self.egress_sid):
+            refuse([("egressSID" if self.pool_ref else "poolRef", PAIR_RULE)])
         versions = [ipaddress.ip_network(text).version for text in self.inner]
         if len(set(versions)) < len(versions):
             refuse([("inner", "one prefix for each family")])
@@ -62,7 +70,7 @@ class NetworkGatewayManifestSpec(Manifest):
 
 
 class NetworkEgressPolicyManifestSpec(Manifest):
-    """Whose packets may leave: that the object is there allows it."""
+    """The tenant network that gets internet access for as long as this object exists."""
 
     vpc_ref: Name = setting(..., "The tenant's VPC", allowed=NAME_RULE)
     vpc_attachment_ref: Name = setting(..., "Name of the tenant's network on its compute nodes", allowed=NAME_RULE)

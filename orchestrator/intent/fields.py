@@ -1,6 +1,6 @@
-"""What the fields of our objects may hold: each check once for the folder, and once in CEL for an API server.
+"""Field types of the manifests. Each is validated in Python and, for the API server, in CEL.
 
-Both say the same sentence. `orchestrator.kube.crds` takes the rules in CEL from the models.
+Both give the same message. `orchestrator.kube.crds` copies the CEL rules from the models into the CRDs.
 """
 
 import ipaddress
@@ -9,14 +9,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any
 
-from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler, GetJsonSchemaHandler
+from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler, GetJsonSchemaHandler, model_validator
 from pydantic.alias_generators import to_camel
 from pydantic_core import CoreSchema, core_schema
 
+from orchestrator.config.problems import field_names
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE
 
 RULES = "x-kubernetes-validations"
-"""Where a schema has its rules in CEL."""
+"""Schema key that holds the CEL rules."""
 LONGEST_PREFIX = 43
 """Characters of the longest IPv6 prefix."""
 
@@ -24,22 +25,32 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class Manifest(BaseModel):
-    """A part of a manifest: field names in camelCase, unknown ones refused."""
+    """Base of all manifest models: field names are camelCase and unknown fields are rejected."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, alias_generator=to_camel)
 
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_nulls(cls, data: Any) -> Any:
+        """Treat a null field as absent, as the API server does. Helm renders an empty map that way."""
+        if not isinstance(data, dict) or None not in data.values():
+            return data
+        known = field_names(cls)
+        return {name: value for name, value in data.items() if value is not None or name not in known}
+
 
 def cel_text(text: str) -> str:
-    """The text as a literal of CEL."""
+    """Quote `text` as a CEL string literal."""
     return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
 @dataclass(frozen=True)
 class Check:
-    """A check of one value: `check` gives it back as it is kept, or raises ValueError with what is allowed.
+    """Pydantic annotation that validates one value, in Python and in CEL.
 
-    `rule` is the same condition in CEL and `message` what is allowed; where that depends on the value, `expression`
-    says it, also in CEL. `longest` bounds the text: an API server takes no rule whose cost has no bound.
+    `check` returns the normalised value or raises ValueError. `rule` is the same condition in CEL. `message` says what
+    is allowed; `expression` is a CEL messageExpression for messages that depend on the value. `longest` becomes
+    maxLength, because the API server rejects rules of unbounded cost.
     """
 
     check: Callable[[Any], Any]
@@ -49,11 +60,11 @@ class Check:
     longest: int = 0
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
-        """The type's own schema, and the check after it."""
+        """Run `check` after the validation of the annotated type."""
         return core_schema.no_info_after_validator_function(self.check, handler(source))
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        """The type's own schema with the rule."""
+        """Add the CEL rule to the JSON schema."""
         found = dict(handler(schema))
         rule = {"rule": self.rule, "message": self.message}
         found[RULES] = [
@@ -67,23 +78,23 @@ class Check:
 
 @dataclass(frozen=True)
 class Keyed:
-    """A list whose entries several writers can own: a set, or with `key` one entry for each value of that field."""
+    """Marks a list for server-side apply: as a set or, with `key`, as a map keyed by that field."""
 
     key: str = ""
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        """The list's own schema, with how it is merged."""
+        """Add x-kubernetes-list-type to the JSON schema."""
         kind = {"x-kubernetes-list-type": "map" if self.key else "set"}
         return {**handler(schema), **kind, **({"x-kubernetes-list-map-keys": [self.key]} if self.key else {})}
 
 
 def network(text: str, rule: str) -> Network:
-    """A prefix without host bits. Raises ValueError with `rule`, or with the prefix that was probably meant."""
+    """Parse a CIDR prefix without host bits. Raises ValueError with the message `rule` or a suggested correction."""
     address, slash, length = text.partition("/")
     try:
         meant = ipaddress.ip_network(text, strict=False)
-        if slash and not (length.isascii() and length.isdigit()):
-            raise ValueError(text)  # a netmask, which others do not read
+        if "%" in text or (slash and not (length.isascii() and length.isdigit())):
+            raise ValueError(text)  # a zone or a netmask, which Kubernetes does not accept
     except ValueError:
         raise ValueError(rule) from None
     if not slash:
@@ -94,7 +105,7 @@ def network(text: str, rule: str) -> Network:
 
 
 def within(net: Network, around: Network) -> bool:
-    """Whether a prefix lies in another; not if they are of different families."""
+    """Return True if `net` is a subnet of `around`. Prefixes of different IP versions give False."""
     if isinstance(net, ipaddress.IPv4Network) and isinstance(around, ipaddress.IPv4Network):
         return net.subnet_of(around)
     if isinstance(net, ipaddress.IPv6Network) and isinstance(around, ipaddress.IPv6Network):
@@ -103,7 +114,10 @@ def within(net: Network, around: Network) -> bool:
 
 
 def prefix(rule: str, lengths: dict[int, tuple[int, int]]) -> Check:
-    """A prefix without host bits whose length, by IP version, lies between two bounds."""
+    """Build a field validator that accepts a CIDR prefix without host bits; `rule` is its error message.
+
+    `lengths` maps each allowed IP version to its (shortest, longest) prefix length.
+    """
 
     def check(text: str) -> str:
         net = network(text, rule)
@@ -128,13 +142,13 @@ def prefix(rule: str, lengths: dict[int, tuple[int, int]]) -> Check:
 
 
 def range_of(version: int, longest: int, example: str) -> Check:
-    """A prefix of one IP version that has room for prefixes of that length."""
+    """Build a field validator that accepts a prefix of the given IP version that is /`longest` or shorter."""
     rule = f"an IPv{version} prefix of /{longest} or shorter without host bits, such as {example}"
     return prefix(rule, {version: (0, longest)})
 
 
 def matching(pattern: str, rule: str, longest: int) -> Check:
-    """A text of a certain form."""
+    """Build a field validator that accepts a string of at most `longest` characters that matches `pattern`."""
 
     def check(text: str) -> str:
         if len(text) > longest or re.fullmatch(pattern, text) is None:
@@ -216,16 +230,16 @@ _ALL = "self.all(k, k.size() <= 253 && k.matches({}))"
 
 @dataclass(frozen=True)
 class _Keys:
-    """The keys of a mapping, which a schema of Kubernetes passes over, as a rule of the mapping."""
+    """Validates label keys with a CEL rule on the map, because a CRD schema cannot constrain keys."""
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        """The mapping's own schema with the rule."""
+        """Add the CEL rule to the JSON schema."""
         rule = {"rule": _ALL.format(cel_text(f"^({_DOMAIN}/)?{_WORD}$")), "message": LABEL_KEY_RULE}
         return {**handler(schema), RULES: [rule]}
 
 
 Labels = Annotated[dict[LabelKey, LabelValue], _Keys()]
-"""Labels that have to be so."""
+"""Labels to match, as in a selector's matchLabels."""
 Name = Annotated[str, matching(DNS_LABEL, NAME_RULE, 63)]
 NodeName = Annotated[str, matching(NODE_NAME, NODE_NAME_RULE, 63)]
 Names = Annotated[tuple[Name, ...], Field(strict=False), Keyed()]

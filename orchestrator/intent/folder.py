@@ -1,44 +1,58 @@
-"""The folder of manifests: read when nobody writes, and never taken for less than it is."""
+"""Read and poll the manifest folder. A partly written or unreadable folder is reported, never applied."""
 
 import asyncio
+import os
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from fsm.ports import Clock
 from orchestrator.config.problems import Problem
 from orchestrator.config.yaml_text import MAX_BYTES
-from orchestrator.intent.reading import Intent, read_intent
+from orchestrator.intent import skipped
+from orchestrator.intent.loader import Intent, read_intent
 
 QUIET_MS = 200
 """How long a folder must not have changed before it is read: an editor writes a file in several steps."""
 MAX_TRIES = 50
-"""Quiet times to wait for, 10 s in all, before a folder that never rests is reported."""
+"""Number of QUIET_MS intervals (10 s) after which a folder that keeps changing is reported."""
 POLL_MS = 1000
 READ_TIMEOUT_S = 10.0
 SUFFIXES = (".yaml", ".yml")
 
 Fingerprint = tuple[tuple[str, int, int, int], ...]
-"""(name, inode, size, time of change in ns) of each manifest file."""
+"""(name, inode, size, time of change in ns) of each file."""
 
 
 class FolderUnreadable(Exception):
-    """The folder, or a file in it, cannot be read. The text says which, why and what to do."""
+    """The manifest folder, or a file in it, cannot be read. The message says which, why and what to do."""
 
 
 def manifest_files(folder: Path) -> list[Path]:
-    """The files that are read: *.yaml and *.yml, no dot files, no subfolders. Raises FolderUnreadable."""
+    """List the *.yaml, *.yml and *.json files directly in `folder`, except hidden ones. Raises FolderUnreadable."""
     try:
         entries = sorted(folder.iterdir())
     except OSError as error:
         raise FolderUnreadable(
             f"cannot be read: {error.strerror}; the last good state stays in force until it can"
         ) from error
-    return [entry for entry in entries if entry.suffix in SUFFIXES and not entry.name.startswith(".")]
+    return [entry for entry in entries if (entry.suffix in SUFFIXES or _is_json(entry)) and entry.name[0] != "."]
+
+
+def _is_json(path: Path) -> bool:
+    """Return True if `path` is a readable *.json file.
+
+    An unreadable one may be unrelated to bgplb, so it is skipped instead of invalidating the manifest folder.
+    """
+    return path.suffix == ".json" and os.access(path, os.R_OK) and path.is_file()
 
 
 def fingerprint(folder: Path) -> Fingerprint:
-    """What changes when anything in the folder does. Raises FolderUnreadable."""
+    """Return the name, inode, size and timestamp of the manifest folder's files, for detecting changes.
+
+    Of files that are unlikely to be manifests, only the name is recorded. Raises FolderUnreadable.
+    """
     marks = []
     for path in manifest_files(folder):
         try:
@@ -48,11 +62,18 @@ def fingerprint(folder: Path) -> Fingerprint:
         except OSError as error:
             raise FolderUnreadable(f"{path.name}: cannot be read: {error.strerror}; make it readable") from error
         marks.append((path.name, stat.st_ino, stat.st_size, stat.st_mtime_ns))
+    for other, searched in skipped.listing(folder, {mark[0] for mark in marks}):
+        version = (0, 0, 0)  # only the name counts, so that a growing log does not keep the folder from being read
+        if searched and other.file.lower().endswith((*SUFFIXES, ".json")):
+            with suppress(OSError):
+                stat = (folder / other.file).stat()
+                version = (stat.st_ino, stat.st_size, stat.st_ctime_ns)
+        marks.append((other.file, *version))
     return tuple(marks)
 
 
 def read_files(folder: Path) -> dict[str, bytes]:
-    """All manifest files by name. Raises FolderUnreadable."""
+    """Return the contents of the manifest files in `folder`, keyed by file name. Raises FolderUnreadable."""
     files = {}
     for path in manifest_files(folder):
         try:
@@ -64,19 +85,19 @@ def read_files(folder: Path) -> dict[str, bytes]:
 
 
 def read_now(folder: Path, lease_ttl_ms: int = 3000) -> Intent:
-    """The intent of a folder as it stands, for a command; an unreadable folder is a problem of its own."""
+    """Read and validate a manifest folder and return its desired state, with any I/O error listed in `problems`."""
     try:
         files = read_files(folder)
     except FolderUnreadable as error:
         return Intent(problems=(Problem(str(folder), "", "", "", str(error)),))
-    return read_intent(files, str(folder), lease_ttl_ms)
+    return read_intent(files, str(folder), lease_ttl_ms, skipped.search(folder, files))
 
 
 @dataclass(slots=True)
 class IntentFolder:
-    """Follows a folder: an Intent at the start, and one after each change that has come to rest.
+    """Polls a manifest folder and yields the desired state of the whole folder, or the errors that invalidate it.
 
-    Every Intent is the whole folder, or the problems for which it is refused. Who reads it keeps the last good one.
+    After an error, the caller keeps using the last valid state.
     """
 
     folder: Path
@@ -84,34 +105,37 @@ class IntentFolder:
     lease_ttl_ms: int = 3000
 
     async def changes(self) -> AsyncGenerator[Intent, None]:
-        """For ever: the intent now, then each time it is another one."""
+        """Yield the desired state parsed from the manifest folder, at the start and again whenever it changes."""
         last: Intent | None = None
         while True:
             intent, mark = await self._settled()
             if intent != last:
                 yield intent
                 last = intent
-            while await self._look() == mark:
+            while await self._poll() == mark:
                 await self.clock.sleep(POLL_MS / 1000)
 
     async def _settled(self) -> tuple[Intent, Fingerprint | str]:
-        """Read once nothing has changed for QUIET_MS, before and during the reading."""
+        """Read the manifest folder once it has not changed for QUIET_MS, and return its desired state and fingerprint.
+
+        A change during the read causes a retry. After MAX_TRIES, the returned Intent holds only an error.
+        """
         mark: Fingerprint | str = ()
         for _ in range(MAX_TRIES):
-            mark = await self._look()
+            mark = await self._poll()
             if isinstance(mark, str):
                 return Intent(problems=(Problem(str(self.folder), "", "", "", mark),)), mark
             await self.clock.sleep(QUIET_MS / 1000)
-            if await self._look() != mark:
+            if await self._poll() != mark:
                 continue
             intent = await self._off_loop_read()
-            if await self._look() == mark:
+            if await self._poll() == mark:
                 return intent, mark
         text = f"keeps changing: was never quiet for {QUIET_MS} ms; the last good state stays in force until it is"
         return Intent(problems=(Problem(str(self.folder), "", "", "", text),)), mark
 
-    async def _look(self) -> Fingerprint | str:
-        """The fingerprint, or why there is none."""
+    async def _poll(self) -> Fingerprint | str:
+        """Return the metadata of the manifest folder's files for change detection, or a message if it can't be read."""
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 return await asyncio.to_thread(fingerprint, self.folder)
@@ -121,7 +145,7 @@ class IntentFolder:
             return f"did not answer within {READ_TIMEOUT_S:.0f} s; check the file system it is on"
 
     async def _off_loop_read(self) -> Intent:
-        """A thousand pools take a tenth of a second to parse, which the loop of a leader does not have."""
+        """Read and validate the manifest folder in a thread, so that a large one does not stall the event loop."""
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 return await asyncio.to_thread(read_now, self.folder, self.lease_ttl_ms)

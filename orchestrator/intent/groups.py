@@ -1,4 +1,4 @@
-"""`spec` of an EdgeGateway: edge routers, the gateways that dial in to them, and when a pool moves between these."""
+"""Models an EdgeGateway's `spec`: edge routers, the gateways that open tunnels to them, and failover settings."""
 
 import ipaddress
 from collections.abc import Iterator, Sequence
@@ -9,6 +9,7 @@ from pydantic import ConfigDict, Field, JsonValue, model_validator
 from fsm.desired import MAX_EDGES, MAX_GATEWAYS
 from orchestrator.config.problems import refuse, setting
 from orchestrator.config.sections import NAME_RULE
+from orchestrator.intent.addresses import ROUTABLE
 from orchestrator.intent.fields import (
     ASN_RULE,
     RULES,
@@ -36,26 +37,29 @@ class Edge(Manifest):
 
 TUNNEL_RANGES = {"ipv4": "10.77.0.0/16", "ipv6": "fd77::/48"}
 PROBE_RANGES = {"ipv4": "10.78.0.0/24", "ipv6": "fd78::/64"}
-"""Defaults by IP version; rules in CEL have to know them, since the definitions give none."""
+"""Defaults by IP version. The CEL rules repeat them, because the CRDs declare no defaults."""
 
 
 class Probe(Manifest):
-    """Ranges of the addresses that only our own probes use: one address a gateway."""
+    """Address ranges for health probes; each gateway gets one address."""
 
-    ipv4: Annotated[str, range_of(4, 24, "10.78.0.0/24")] = setting(
+    ipv4: Annotated[str, range_of(4, 24, "10.78.0.0/24"), ROUTABLE] = setting(
         PROBE_RANGES["ipv4"],
         "IPv4 range for the probe addresses, one per gateway",
-        allowed="a text: an IPv4 prefix such as 10.78.0.0/24",
+        allowed="an IPv4 prefix such as 10.78.0.0/24",
     )
-    ipv6: Annotated[str, range_of(6, 64, "fd78::/64")] = setting(
+    ipv6: Annotated[str, range_of(6, 64, "fd78::/64"), ROUTABLE] = setting(
         PROBE_RANGES["ipv6"],
         "IPv6 range for the probe addresses, one per gateway",
-        allowed="a text: an IPv6 prefix such as fd78::/64",
+        allowed="an IPv6 prefix such as fd78::/64",
     )
 
 
-def _apart(family: str) -> Iterator[JsonValue]:
-    """Rules that keep both ranges apart: each has to name what is given or what holds without it."""
+def _no_overlap_rules(family: str) -> Iterator[JsonValue]:
+    """Yield CEL rules that reject an overlap of the tunnel and probe address ranges of one IP family.
+
+    There is one rule for each combination of explicit and default ranges.
+    """
     ours, probes = f"self.{family}", f"self.probe.{family}"
     named = f"has(self.probe) && has({probes})"
     for guard, one, other in (
@@ -74,7 +78,7 @@ def _apart(family: str) -> Iterator[JsonValue]:
 class TunnelSettings(Manifest):
     """How edges and gateways are connected."""
 
-    model_config = ConfigDict(json_schema_extra={RULES: [*_apart("ipv4"), *_apart("ipv6")]})
+    model_config = ConfigDict(json_schema_extra={RULES: [*_no_overlap_rules("ipv4"), *_no_overlap_rules("ipv6")]})
 
     mtu: int = setting(1280, "MTU of the tunnels, in bytes", allowed="1280 to 1420 bytes", ge=1280, le=1420)
     keepalive_seconds: int = setting(
@@ -91,20 +95,20 @@ class TunnelSettings(Manifest):
         ge=1024,
         le=65280,
     )
-    ipv4: Annotated[str, range_of(4, 16, "10.77.0.0/16")] = setting(
+    ipv4: Annotated[str, range_of(4, 16, "10.77.0.0/16"), ROUTABLE] = setting(
         TUNNEL_RANGES["ipv4"],
         "IPv4 range for the tunnels: a /24 per gateway, with a /31 per edge",
-        allowed="a text: an IPv4 prefix such as 10.77.0.0/16",
+        allowed="an IPv4 prefix such as 10.77.0.0/16",
     )
-    ipv6: Annotated[str, range_of(6, 48, "fd77::/48")] = setting(
+    ipv6: Annotated[str, range_of(6, 48, "fd77::/48"), ROUTABLE] = setting(
         TUNNEL_RANGES["ipv6"],
         "IPv6 range for the tunnels: a /64 per gateway, with a /127 per edge",
-        allowed="a text: an IPv6 prefix such as fd77::/48",
+        allowed="an IPv6 prefix such as fd77::/48",
     )
     probe: Probe = setting(Probe(), "Addresses of the probes", allowed="a mapping with ipv4 and ipv6")
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         broken = []
         for family in ("ipv4", "ipv6"):
             probes, tunnels = (ipaddress.ip_network(getattr(part, family)) for part in (self.probe, self))
@@ -135,7 +139,7 @@ class Failover(Manifest):
     )
     preempt_delay_seconds: int = setting(
         300,
-        "How long that gateway must have been ready before, in seconds",
+        "How long that gateway must be ready before pools move back, in seconds",
         allowed="0 to 86400 seconds",
         ge=0,
         le=86_400,
@@ -153,7 +157,7 @@ class Failover(Manifest):
     )
     drain_linger_milliseconds: int = setting(
         500,
-        "In a planned move: how long the edge still accepts answers from the old gateway",
+        "In a planned move: how long the edge still accepts replies from the old gateway, beyond one round trip",
         allowed="0 to 5000 milliseconds",
         ge=0,
         le=5000,
@@ -174,11 +178,11 @@ RELATIONS: JsonValue = [
         "fieldPath": ".edges",
     },
 ]
-"""What `EdgeGatewayManifestSpec` checks between its fields, in CEL."""
+"""The cross-field checks of `EdgeGatewayManifestSpec`, in CEL."""
 
 
 class EdgeGatewayManifestSpec(Manifest):
-    """Edges and gateways."""
+    """A group of gateways, and the edge servers that they connect to."""
 
     model_config = ConfigDict(json_schema_extra={RULES: RELATIONS})
 
@@ -192,8 +196,7 @@ class EdgeGatewayManifestSpec(Manifest):
     gateways: NodeNames | None = setting(
         None,
         "Names of the gateways (`name` in their configuration) that may carry the pools",
-        allowed=f"a list of 1 to {MAX_GATEWAYS} names",
-        min_length=1,
+        allowed=f"a list of up to {MAX_GATEWAYS} names",
         max_length=MAX_GATEWAYS,
     )
     gateway_asn: Asn = setting(
@@ -218,7 +221,7 @@ class EdgeGatewayManifestSpec(Manifest):
     )
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         broken = []
         broken += _repeated("edges", [edge.name for edge in self.edges], ".name", "a name")
         broken += _repeated("edges", [edge.endpoint for edge in self.edges], ".endpoint", "an endpoint")

@@ -1,7 +1,6 @@
-"""The manifests as a person writes them: one EIPPool or EdgeGateway, checked by itself.
+"""Models of the manifests that users write. Each validates a single object.
 
-What several objects must be to each other is checked in `orchestrator.intent.rules`. A feature that this version does
-not have is refused by name and never silently left out.
+Checks across objects are in `orchestrator.intent.rules`. Unknown fields are rejected, never silently ignored.
 """
 
 from typing import Annotated, Any, Literal
@@ -9,6 +8,7 @@ from typing import Annotated, Any, Literal
 from fsm.records import EdgeGatewaySpec, EdgeSpec, EgressPolicySpec, NetworkGatewaySpec, PoolSpec, Reservation
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import NAME_RULE
+from orchestrator.intent.addresses import prefixes_of
 from orchestrator.intent.egress import NetworkEgressPolicyManifestSpec, NetworkGatewayManifestSpec
 from orchestrator.intent.fields import Manifest, Name, matching
 from orchestrator.intent.groups import EdgeGatewayManifestSpec
@@ -16,16 +16,19 @@ from orchestrator.intent.pools import EIPPoolSpec
 
 GROUP, VERSION = "networking.example.net", "v1alpha1"
 API_VERSION = f"{GROUP}/{VERSION}"
+DEFAULT_NAMESPACE = "default"
 ApiVersion = Annotated[str, matching(rf"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?/{VERSION}$", API_VERSION, 253)]
 """Any group, since a cluster may have ours under a domain of its own."""
 
 
 class Metadata(Manifest):
-    """The object's name. What Kubernetes adds to an object that it gives out is passed over."""
+    """Object metadata. Fields that the API server adds are ignored, as is the namespace of a cluster-scoped kind."""
 
     name: Name = setting(..., "Name of the object", allowed=NAME_RULE)
-    labels: dict[str, str] = setting({}, "Labels", allowed="a mapping of texts")
-    annotations: dict[str, str] = setting({}, "Annotations", allowed="a mapping of texts")
+    labels: dict[str, str | None] = setting({}, "Labels", allowed="a mapping of strings")
+    annotations: dict[str, str | None] = setting({}, "Annotations", allowed="a mapping of strings")
+    namespace: Any = None
+    generate_name: Any = None
     uid: Any = None
     resource_version: Any = None
     generation: Any = None
@@ -39,22 +42,22 @@ class Metadata(Manifest):
 
 
 class EIPPool(Manifest):
-    """A whole EIPPool."""
+    """An EIPPool manifest."""
 
     api_version: ApiVersion = setting(..., "Version", allowed=API_VERSION)
     kind: Literal["EIPPool"] = setting(..., "Kind", allowed="EIPPool")
     metadata: Metadata = setting(..., "Name and labels", allowed="a mapping with name")
-    spec: EIPPoolSpec = setting(..., "The pool", allowed="a mapping with aggregate, addresses and gatewayRef")
+    spec: EIPPoolSpec = setting(..., "The pool", allowed="a mapping with addresses and gatewayRef")
     status: Any = None
 
     def record(self) -> PoolSpec:
-        """The accepted pool as it is kept."""
+        """Convert this EIPPool manifest to the spec that is stored in etcd."""
         spec, allocation = self.spec, self.spec.service_allocation
         return PoolSpec(
             name=self.metadata.name,
-            aggregate=spec.aggregate,
+            aggregate=spec.aggregate or "",
             aggregate_ipv6=spec.aggregate_ipv6 or "",
-            addresses=spec.addresses,
+            addresses=tuple(prefix for _, prefix in spec.prefixes),
             gateway_ref=spec.gateway_ref,
             auto_assign=spec.auto_assign,
             advertise_when_empty=spec.advertise_when_empty,
@@ -63,17 +66,21 @@ class EIPPool(Manifest):
             namespace_selectors=tuple(each.requirements for each in allocation.namespace_selectors),
             service_selectors=tuple(each.requirements for each in allocation.service_selectors),
             priority=allocation.priority,
-            excluded=spec.excluded,
+            excluded=tuple(part for each in spec.excluded for part in (prefixes_of(each) if "-" in each else (each,))),
             reservations=tuple(Reservation(each.address, each.namespace, each.name) for each in spec.reservations),
             keep_addresses=spec.keep_addresses,
             session_addresses=spec.session_addresses,
             hold=spec.hold,
             manual=spec.failover == "Manual",
+            health_check=spec.health_check.record() if spec.health_check else None,
+            port_mappings=tuple(each.record() for each in spec.port_mappings),
+            forwards=tuple(each.record() for each in spec.forwards),
+            proxy_neighbors=spec.proxy_neighbors,
         )
 
 
 class EdgeGateway(Manifest):
-    """A whole EdgeGateway."""
+    """An EdgeGateway manifest."""
 
     api_version: ApiVersion = setting(..., "Version", allowed=API_VERSION)
     kind: Literal["EdgeGateway"] = setting(..., "Kind", allowed="EdgeGateway")
@@ -84,7 +91,10 @@ class EdgeGateway(Manifest):
     status: Any = None
 
     def record(self) -> EdgeGatewaySpec:
-        """The accepted EdgeGateway as it is kept; slots are the leader's to allocate."""
+        """Convert this EdgeGateway manifest to the spec that is stored in etcd.
+
+        The leader later allocates the slots, the numbers from which tunnel addresses and ports are derived.
+        """
         spec, tunnel, failover = self.spec, self.spec.tunnel, self.spec.failover
         return EdgeGatewaySpec(
             name=self.metadata.name,
@@ -110,38 +120,40 @@ class EdgeGateway(Manifest):
 
 
 class NetworkGateway(Manifest):
-    """A whole NetworkGateway."""
+    """A NetworkGateway manifest."""
 
     api_version: ApiVersion = setting(..., "Version", allowed=API_VERSION)
     kind: Literal["NetworkGateway"] = setting(..., "Kind", allowed="NetworkGateway")
     metadata: Metadata = setting(..., "Name and labels", allowed="a mapping with name")
-    spec: NetworkGatewayManifestSpec = setting(..., "The way out", allowed="a mapping with poolRef and egressSID")
+    spec: NetworkGatewayManifestSpec = setting(
+        ..., "The egress gateway", allowed="a mapping with poolRef and egressSID"
+    )
     status: Any = None
 
     def record(self) -> NetworkGatewaySpec:
-        """The accepted NetworkGateway as it is kept."""
+        """Convert this NetworkGateway manifest to the spec that is stored in etcd."""
         return NetworkGatewaySpec(self.metadata.name, self.spec.pool_ref, self.spec.egress_sid, self.spec.inner)
 
 
 class NamespacedMetadata(Metadata):
-    """The object's name in its namespace."""
+    """Metadata of a namespaced object."""
 
-    namespace: Name = setting(..., "Namespace of the object", allowed=NAME_RULE)
+    namespace: Name = setting(DEFAULT_NAMESPACE, "Namespace of the object", allowed=NAME_RULE)
 
 
 class NetworkEgressPolicy(Manifest):
-    """A whole NetworkEgressPolicy."""
+    """A NetworkEgressPolicy manifest."""
 
     api_version: ApiVersion = setting(..., "Version", allowed=API_VERSION)
     kind: Literal["NetworkEgressPolicy"] = setting(..., "Kind", allowed="NetworkEgressPolicy")
     metadata: NamespacedMetadata = setting(..., "Name and namespace", allowed="a mapping with name and namespace")
     spec: NetworkEgressPolicyManifestSpec = setting(
-        ..., "Whose packets may leave", allowed="a mapping with vpcRef and vpcAttachmentRef"
+        ..., "The tenant network that gets egress", allowed="a mapping with vpcRef and vpcAttachmentRef"
     )
     status: Any = None
 
     def record(self) -> EgressPolicySpec:
-        """The accepted policy; its gateway and places are the leader's to give."""
+        """Convert this policy manifest to the spec stored in etcd. The leader assigns it a NetworkGateway later."""
         name = f"{self.metadata.namespace}.{self.metadata.name}"
         return EgressPolicySpec(name, self.spec.vpc_ref, self.spec.vpc_attachment_ref)
 
@@ -154,4 +166,4 @@ KINDS: dict[str, type[EIPPool] | type[EdgeGateway] | type[NetworkGateway] | type
     "NetworkEgressPolicy": NetworkEgressPolicy,
 }
 OUTPUT_KINDS = ("TunnelPeer", "RouteAdvertisement")
-"""What bgplb writes by itself; in the folder of intent it can only be a mistake."""
+"""Kinds that only bgplb writes. They are an error in a manifest folder."""

@@ -1,8 +1,7 @@
-"""What bgplb says of itself in Kubernetes: the `status` of what people wrote, and two kinds that it writes alone.
+"""Models of what bgplb writes to Kubernetes: every `status`, and the kinds TunnelPeer and RouteAdvertisement.
 
-TunnelPeer is a gateway as the edges see it, RouteAdvertisement how a pool is reached. Their `spec` says whom they are
-about and never changes; all that moves is in `status`, so that a change is one write. A field that is not known is left
-out. No field changes by time alone: an installation at rest writes nothing.
+The `spec` of those two only identifies their subject and is immutable, so an update is a single write to `status`.
+Unknown values are omitted. No field depends on the current time, so an idle site writes nothing.
 """
 
 from typing import Annotated, Literal
@@ -38,15 +37,15 @@ class StatedCondition(Manifest):
         None, "Generation of the object that this condition describes", allowed="a number"
     )
     last_transition_time: Moment = setting(..., "Time of the last change of `status`", allowed="a date and time")
-    reason: str = setting(..., "Reason, as one word for programs", allowed="a word in CamelCase", max_length=1024)
-    message: str = setting("", "Reason, as a sentence for people", allowed="a text", max_length=32768)
+    reason: str = setting(..., "Machine-readable reason", allowed="a word in CamelCase", max_length=1024)
+    message: str = setting("", "Human-readable reason", allowed="a string", max_length=32768)
 
 
 Conditions = Annotated[tuple[StatedCondition, ...], Field(strict=False), Keyed("type")]
 
 
 class Released(Manifest):
-    """A Service that was deleted, and gets its addresses back if it is made anew while they are free."""
+    """A deleted Service. It gets its addresses back if it is recreated while they are free."""
 
     service: str = setting(..., "The Service", allowed="NAMESPACE/NAME", max_length=127)
     addresses: Annotated[tuple[str, ...], Field(strict=False)] = setting(
@@ -55,7 +54,7 @@ class Released(Manifest):
 
 
 class EIPPoolStatus(Manifest):
-    """What has become of the pool."""
+    """Observed state of the pool."""
 
     observed_generation: int | None = setting(
         None, "Generation of `spec` that this status describes", allowed="a number"
@@ -80,7 +79,7 @@ class EIPPoolStatus(Manifest):
 
 
 class EdgeGatewayStatus(Manifest):
-    """What has become of the edges and gateways."""
+    """Observed state of the edges and gateways."""
 
     observed_generation: int | None = setting(
         None, "Generation of `spec` that this status describes", allowed="a number"
@@ -97,7 +96,7 @@ class EdgeGatewayStatus(Manifest):
 
 
 class NetworkGatewayStatus(Manifest):
-    """What has become of the way out. Its address and its segments are there together, or neither is."""
+    """Observed state of the egress gateway. Address and locator are both set or both absent."""
 
     observed_generation: int | None = setting(
         None, "Generation of `spec` that this status describes", allowed="a number"
@@ -130,10 +129,16 @@ class NetworkGatewayStatus(Manifest):
 
 
 class NetworkEgressPolicyStatus(Manifest):
-    """What has become of the policy."""
+    """Observed state of the policy."""
 
     observed_generation: int | None = setting(
         None, "Generation of `spec` that this status describes", allowed="a number"
+    )
+    state: str | None = setting(
+        None,
+        "State of the policy's state machine",
+        allowed="a state of `bgplb fsm table --kind egress-policy`",
+        max_length=32,
     )
     assigned_gateway_node: Name | None = setting(
         None, "The policy's NetworkGateway; it stays the same", allowed=NAME_RULE
@@ -147,7 +152,7 @@ class NetworkEgressPolicyStatus(Manifest):
 
 
 class TunnelPeerSpec(Manifest):
-    """Which gateway this is about."""
+    """Identifies the gateway."""
 
     gateway_ref: Name = setting(..., "Name of its EdgeGateway", allowed=NAME_RULE)
     node_name: NodeName = setting(..., "Node that is the gateway", allowed=NODE_NAME_RULE)
@@ -160,11 +165,17 @@ class PeerEdge(Manifest):
     address: str | None = setting(None, "The gateway's address in the tunnel", allowed="an address", max_length=43)
     handshake: Literal["Fresh", "Stale", "Never"] | None = setting(
         None,
-        "WireGuard's last handshake: within the last three minutes, or longer ago",
+        "Fresh while the WireGuard session carries traffic, Stale once it stops, Never before the first handshake",
         allowed="Fresh, Stale or Never",
     )
+    last_handshake_time: str | None = setting(
+        None, "WireGuard's last handshake, by the gateway's clock", allowed="an RFC 3339 time", max_length=32
+    )
     bgp: str | None = setting(
-        None, "State of the private BGP session, in BIRD's words", allowed="ESTABLISHED and the others", max_length=32
+        None,
+        "State of the private BGP session, as BIRD reports it",
+        allowed="ESTABLISHED and the others",
+        max_length=32,
     )
 
 
@@ -181,7 +192,7 @@ class TunnelPeerStatus(Manifest):
 
 
 class RouteAdvertisementSpec(Manifest):
-    """Which pool this is about; it has the pool's name."""
+    """Identifies the pool, whose name this object shares."""
 
     pool_ref: Name = setting(..., "Name of its EIPPool", allowed=NAME_RULE)
     gateway_ref: Name = setting(..., "Name of the pool's EdgeGateway", allowed=NAME_RULE)
@@ -197,9 +208,9 @@ class NextHop(Manifest):
 class LastMove(Manifest):
     """The pool's last change of gateway."""
 
-    from_: NodeName | None = setting(None, "Gateway before", allowed=NODE_NAME_RULE, alias="from")
-    to: NodeName | None = setting(None, "Gateway afterwards", allowed=NODE_NAME_RULE)
-    at: Moment | None = setting(None, "Time of its end", allowed="a date and time")
+    from_: NodeName | None = setting(None, "Previous gateway", allowed=NODE_NAME_RULE, alias="from")
+    to: NodeName | None = setting(None, "New gateway", allowed=NODE_NAME_RULE)
+    at: Moment | None = setting(None, "Time at which the move finished", allowed="a date and time")
     cause: str | None = setting(None, "Cause, as one word", allowed="a word", max_length=64)
     phases_milliseconds: dict[str, int] = setting(
         {}, "Duration of each phase", allowed="a mapping of numbers", max_length=16
@@ -207,12 +218,12 @@ class LastMove(Manifest):
 
 
 class RouteAdvertisementStatus(Manifest):
-    """Who carries the pool, and by which way."""
+    """The pool's active gateway and next hops."""
 
     state: str | None = setting(None, "State of the pool", allowed="ActiveHealthy and the others", max_length=64)
     active_peer: NodeName | None = setting(None, "Gateway that carries the pool", allowed=NODE_NAME_RULE)
     standby_peer: NodeName | None = setting(None, "Gateway that would take over", allowed=NODE_NAME_RULE)
-    epoch: int | None = setting(None, "Fencing number of the last change of owner", allowed="a number")
+    epoch: int | None = setting(None, "Fencing token of the last change of owner", allowed="a number")
     prefixes: Annotated[tuple[Annotated[str, Field(max_length=43)], ...], Field(strict=False), Keyed()] = setting(
         (), "Prefixes that the edges send to the active gateway", allowed="a list of prefixes", max_length=64
     )

@@ -1,17 +1,18 @@
-"""`spec` of an EIPPool: addresses that move as a whole, and who may use them."""
+"""Models an EIPPool's `spec`: public addresses that fail over together, and the Services that may use them."""
 
 import ipaddress
 from typing import Annotated, Literal, Self
 
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
-from fsm.records import LabelRequirement
+from fsm.records import HealthCheck, LabelRequirement
+from fsm.records.forwarding import MAX_PROXIED
 from orchestrator.config.problems import refuse, setting
 from orchestrator.config.sections import NAME_RULE
+from orchestrator.intent.addresses import POOL_LENGTHS, PREFIX_RULE, Entry, PoolEntry, cel_ends, prefixes_of
 from orchestrator.intent.fields import (
     RULES,
     Address,
-    AddressOrPrefix,
     Keyed,
     LabelKey,
     Labels,
@@ -19,17 +20,17 @@ from orchestrator.intent.fields import (
     Manifest,
     Name,
     Names,
+    Network,
+    matching,
     prefix,
     within,
 )
+from orchestrator.intent.forwarding import ForwardSpec, PortMappingSpec, overlap_errors
 
-PREFIX_RULE = (
-    "an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or "
-    "2001:db8:2::/64"
-)
+MAX_PREFIXES = 64
 AGGREGATE_RULE = "an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24"
 
-PoolPrefix = Annotated[str, prefix(PREFIX_RULE, {4: (16, 32), 6: (32, 128)})]
+PoolPrefix = Annotated[str, prefix(PREFIX_RULE, POOL_LENGTHS)]
 Aggregate = Annotated[str, prefix(AGGREGATE_RULE, {4: (0, 32), 6: (0, 128)})]
 AggregateIPv6 = Annotated[
     str, prefix("an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32", {6: (0, 128)})
@@ -37,11 +38,11 @@ AggregateIPv6 = Annotated[
 
 
 VALUED = "at least one value with In and NotIn, and none with Exists and DoesNotExist"
-"""While one selector of a single pool makes no sense, MetalLB takes no change of any pool."""
+"""One invalid selector makes MetalLB reject changes to all pools."""
 
 
 class Requirement(Manifest):
-    """One line of a label selector."""
+    """One requirement of a label selector."""
 
     model_config = ConfigDict(
         json_schema_extra={
@@ -61,26 +62,26 @@ class Requirement(Manifest):
         ..., "How the label must compare with `values`", allowed="In, NotIn, Exists or DoesNotExist"
     )
     values: Annotated[tuple[LabelValue, ...], Field(strict=False)] = setting(
-        (), "Its values, for In and NotIn", allowed="a list of texts", max_length=16
+        (), "Its values, for In and NotIn", allowed="a list of strings", max_length=16
     )
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         refuse([("values", VALUED)] if (self.operator in ("In", "NotIn")) != bool(self.values) else [])
         return self
 
 
 class LabelSelector(Manifest):
-    """Kubernetes' own label selector: all that is said has to hold."""
+    """A Kubernetes label selector. All requirements must match."""
 
-    match_labels: Labels = setting({}, "Labels with these values", allowed="a mapping of texts", max_length=16)
+    match_labels: Labels = setting({}, "Labels with these values", allowed="a mapping of strings", max_length=16)
     match_expressions: Annotated[tuple[Requirement, ...], Field(strict=False)] = setting(
         (), "Further requirements", allowed="a list of mappings with key, operator and values", max_length=16
     )
 
     @property
     def requirements(self) -> tuple[LabelRequirement, ...]:
-        """All of it in one form: a label with a value is one whose value is in a list of one."""
+        """matchLabels and matchExpressions as one list; each label becomes an `In` requirement."""
         exact = tuple(LabelRequirement(key, "In", (value,)) for key, value in sorted(self.match_labels.items()))
         return (*exact, *(LabelRequirement(each.key, each.operator, each.values) for each in self.match_expressions))
 
@@ -89,7 +90,7 @@ Selectors = Annotated[tuple[LabelSelector, ...], Field(strict=False)]
 
 
 class ServiceAllocation(Manifest):
-    """Which Services may have addresses of the pool, in MetalLB's words and with its meaning; none named, all may."""
+    """Which Services may use the pool, as in MetalLB's serviceAllocation. Empty allows all."""
 
     namespaces: Names = setting((), "Namespaces whose services may use the pool", allowed="a list of namespaces")
     namespace_selectors: Selectors = setting(
@@ -111,11 +112,50 @@ class ServiceAllocation(Manifest):
 
 
 class Reservation(Manifest):
-    """An address that only one Service gets, whether it is there or not."""
+    """An address reserved for one Service, which need not exist yet."""
 
     address: Address = setting(..., "The address", allowed="an address of the pool")
     namespace: Name = setting(..., "Namespace of the Service", allowed=NAME_RULE)
     name: Name = setting(..., "Name of the Service", allowed=NAME_RULE)
+
+
+PATH_RULE = "up to 256 ASCII characters without spaces that begin with /, such as /healthz"
+HOST_RULE = "a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080"
+HttpPath = Annotated[str, matching(r"^/[!-~]*$", PATH_RULE, 256)]
+HttpHost = Annotated[
+    str, matching(r"^([A-Za-z0-9._-]+|\[[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*\])(:[0-9]+)?$", HOST_RULE, 256)
+]
+
+
+class HealthCheckSpec(Manifest):
+    """A check of a service of the pool. Every gateway runs it, standbys included."""
+
+    address: Address = setting(
+        ..., "Address of the service. `healthCheck` as a whole is optional", allowed="an address of the pool"
+    )
+    port: int = setting(..., "TCP port of the service", allowed="1 to 65535", ge=1, le=65535)
+    path: HttpPath | None = setting(
+        None,
+        "Path for an HTTP GET without TLS, which passes with status 200 to 399. Without it the check is a TCP connect",
+        allowed=PATH_RULE,
+    )
+    host: HttpHost | None = setting(
+        None,
+        "Host header of the HTTP GET; by default the address and port",
+        allowed=HOST_RULE,
+    )
+    interval_seconds: int = setting(
+        2,
+        "Time between two attempts, in seconds. An attempt times out after three quarters of it; three equal results "
+        "in a row count",
+        allowed="1 to 60 seconds",
+        ge=1,
+        le=60,
+    )
+
+    def record(self) -> HealthCheck:
+        """Convert this health check to the record that is stored in etcd as part of the pool's spec."""
+        return HealthCheck(self.address, self.port, self.path or "", self.host or "", self.interval_seconds)
 
 
 def _family(net: str) -> str:
@@ -123,37 +163,64 @@ def _family(net: str) -> str:
 
 
 def _unlike(around: str, *given: str) -> str:
-    """The sentence in CEL on a prefix `a`, which it names itself."""
+    """Return a CEL expression for the error message that a pool's prefix (CEL variable `a`) is not within `around`."""
     return f"'a prefix within {around}, unlike %s'.format([{', '.join((*given, 'a'))}])"
 
 
 FAMILY = "an aggregate of its family"
 VALID = (
-    "isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && "
+    "(!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && "
     f"(!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && {_family('self.aggregateIPv6')} == 6))"
 )
-"""What is no prefix has been told already; a rule about relations has nothing to say then."""
+"""Guard of the cross-field rules: a malformed prefix is already reported by its own rule.
+
+For a pool with ranges or single addresses, CEL checks only the aggregate. The orchestrator checks the rest.
+"""
 INSIDE = (
     "(cidr(self.aggregate).containsCIDR(a) || (has(self.aggregateIPv6) && cidr(self.aggregateIPv6).containsCIDR(a)))"
 )
+IN_AGGREGATE = "within aggregate or aggregateIPv6"
 OF_POOL = "an address within spec.addresses"
+WITH_AGGREGATE = "given together with aggregate; an IPv6-only pool has its prefix there"
+WITH_PATH = "given together with path: a TCP check sends no Host header"
 MEETS = "(a != b && (cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))"
 
 
 def _of_pool(field: str, valid: str, inside: str) -> JsonValue:
-    """Each entry `e` that makes sense lies in a prefix `a` of the pool."""
+    """Return a CEL rule that requires every well-formed item of the list `field` to be within the pool's addresses.
+
+    `valid` is the CEL test that the item `e` is well-formed, and `inside` the test that it lies in the pool prefix `a`.
+    """
     entries = f"self.{field}.all(e, !{valid} || self.addresses.exists(a, {inside}))"
     return {"rule": f"!({VALID}) || !has(self.{field}) || {entries}", "message": OF_POOL, "fieldPath": f".{field}"}
 
 
+def _ranges_in_aggregate() -> JsonValue:
+    """Return a CEL rule that requires a pool's single addresses and range ends to lie in its aggregate prefixes."""
+    first, last, single = (
+        f"(!isIP({end}) || cidr(self.aggregate).containsIP({end}) || (has(self.aggregateIPv6) && "
+        f"(!isCIDR(self.aggregateIPv6) || cidr(self.aggregateIPv6).containsIP({end}))))"
+        for end in (*cel_ends("a"), "a")
+    )
+    inside = f"self.addresses.all(a, a.contains('-') ? {first} && {last} : {single})"
+    rule = f"!has(self.aggregate) || !isCIDR(self.aggregate) || {inside}"
+    return {"rule": rule, "message": IN_AGGREGATE, "fieldPath": ".addresses"}
+
+
 RELATIONS: JsonValue = [
+    _ranges_in_aggregate(),
     {
-        "rule": f"!({VALID}) || !has(self.aggregateIPv6) || {_family('self.aggregate')} == 4",
+        "rule": "has(self.aggregate) || !has(self.aggregateIPv6)",
+        "message": WITH_AGGREGATE,
+        "fieldPath": ".aggregateIPv6",
+    },
+    {
+        "rule": f"!has(self.aggregate) || !({VALID}) || !has(self.aggregateIPv6) || {_family('self.aggregate')} == 4",
         "messageExpression": "'left out, as aggregate is an IPv6 prefix already, ' + self.aggregate",
         "fieldPath": ".aggregateIPv6",
     },
     {
-        "rule": f"!({VALID}) || self.addresses.all(a, {INSIDE})",
+        "rule": f"!has(self.aggregate) || !({VALID}) || self.addresses.all(a, {INSIDE})",
         "messageExpression": (
             f"self.addresses.filter(a, !{INSIDE}).map(a, "
             f"{_family('a')} == {_family('self.aggregate')} ? {_unlike('the aggregate %s', 'self.aggregate')} : "
@@ -172,33 +239,49 @@ RELATIONS: JsonValue = [
         "fieldPath": ".addresses",
     },
     _of_pool("reservations", "isIP(e.address)", "cidr(a).containsIP(e.address)"),
+    _of_pool("portMappings", "isIP(e.to)", "cidr(a).containsIP(e.to)"),
+    _of_pool("forwards", "isIP(e.address)", "cidr(a).containsIP(e.address)"),
     _of_pool("excluded", "(isIP(e) || isCIDR(e))", "isIP(e) ? cidr(a).containsIP(e) : cidr(a).containsCIDR(e)"),
+    {
+        "rule": f"!({VALID}) || !has(self.healthCheck) || !isIP(self.healthCheck.address) || "
+        "self.addresses.exists(a, cidr(a).containsIP(self.healthCheck.address))",
+        "message": OF_POOL,
+        "fieldPath": ".healthCheck.address",
+    },
+    {
+        "rule": "!has(self.healthCheck) || !has(self.healthCheck.host) || has(self.healthCheck.path)",
+        "message": WITH_PATH,
+        "fieldPath": ".healthCheck.host",
+    },
     {
         "rule": "self.gatewayRef == oldSelf.gatewayRef",
         "messageExpression": ("'\\'' + oldSelf.gatewayRef + '\\' as before; to change it, delete the pool first'"),
         "fieldPath": ".gatewayRef",
     },
 ]
-"""What `EIPPoolSpec` checks between its fields, in CEL. A rule can't name an entry of a list, so the text does."""
+"""The cross-field checks of `EIPPoolSpec`, in CEL. fieldPath cannot index a list, so messages name the entry."""
 
 
 class EIPPoolSpec(Manifest):
-    """What is wanted of the pool."""
+    """Desired state of the pool."""
 
     model_config = ConfigDict(json_schema_extra={RULES: RELATIONS})
 
-    aggregate: Aggregate = setting(
-        ..., "Prefix that the edge announces to its transit", allowed="an IPv4 or IPv6 prefix, such as 192.0.2.0/24"
+    aggregate: Aggregate | None = setting(
+        None,
+        "Prefix that the edge announces to its transit. If given, the addresses must lie within it",
+        allowed="an IPv4 or IPv6 prefix, such as 192.0.2.0/24",
     )
     aggregate_ipv6: AggregateIPv6 | None = setting(
         None,
-        "The same for IPv6, if the pool has IPv4 and IPv6 addresses",
+        "IPv6 aggregate of a dual-stack pool",
         allowed="an IPv6 prefix, such as 2001:db8::/32",
         alias="aggregateIPv6",
     )
-    addresses: Annotated[tuple[PoolPrefix, ...], Field(strict=False), Keyed()] = setting(
+    addresses: Annotated[tuple[PoolEntry, ...], Field(strict=False), Keyed()] = setting(
         ...,
-        "Prefixes of the pool; they always move together",
+        "Prefixes, single addresses or ranges (192.0.2.10-192.0.2.20) of the pool; they always move together. "
+        "A range counts as the prefixes that cover it",
         allowed="a list of 1 to 64 prefixes within aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128",
         min_length=1,
         max_length=64,
@@ -210,10 +293,10 @@ class EIPPoolSpec(Manifest):
     avoid_buggy_ips: bool = setting(
         False, "Leave out IPv4 addresses that end in .0 or .255", allowed="true or false", alias="avoidBuggyIPs"
     )
-    excluded: Annotated[tuple[AddressOrPrefix, ...], Field(strict=False), Keyed()] = setting(
+    excluded: Annotated[tuple[Entry, ...], Field(strict=False), Keyed()] = setting(
         (),
         "Addresses that no service gets from now on; a service that has one keeps it",
-        allowed="a list of up to 64 addresses and prefixes of the pool",
+        allowed="a list of up to 64 addresses, prefixes and ranges of the pool",
         max_length=64,
     )
     reservations: Annotated[tuple[Reservation, ...], Field(strict=False), Keyed("address")] = setting(
@@ -228,6 +311,28 @@ class EIPPoolSpec(Manifest):
         "of the pool",
         allowed="a list of up to two addresses, such as 10.10.0.200",
         max_length=2,
+    )
+    health_check: HealthCheckSpec | None = setting(
+        None,
+        "A service check. The pool moves if it fails on the owner and passes on a standby",
+        allowed="a mapping with address and port",
+    )
+    port_mappings: Annotated[tuple[PortMappingSpec, ...], Field(strict=False)] = setting(
+        (),
+        "Ports of a shared public address that the edges send to this pool",
+        allowed="a list of up to 64 mappings with protocol, port and to",
+        max_length=64,
+    )
+    forwards: Annotated[tuple[ForwardSpec, ...], Field(strict=False)] = setting(
+        (),
+        "Ports of the pool that the gateways send to a service. Each is checked like a healthCheck",
+        allowed="a list of up to 64 mappings with address, protocol and port",
+        max_length=64,
+    )
+    proxy_neighbors: bool = setting(
+        False,
+        f"The edges answer ARP and NDP for the pool's addresses (at most {MAX_PROXIED}), which are on their link",
+        allowed="true or false",
     )
     keep_addresses: bool = setting(
         True,
@@ -251,8 +356,15 @@ class EIPPoolSpec(Manifest):
         allowed="true or false",
     )
 
-    @model_validator(mode="after")
-    def _fits(self) -> Self:
+    @property
+    def prefixes(self) -> list[tuple[int, str]]:
+        """The pool's addresses as (index in `addresses`, CIDR prefix) pairs. A range may expand to several prefixes."""
+        return [(index, each) for index, entry in enumerate(self.addresses) for each in prefixes_of(entry)]
+
+    def _aggregate_errors(self, nets: list[tuple[int, Network]]) -> list[tuple[str, str]]:
+        """Return (field, allowed values) errors for pool prefixes that lie outside the pool's aggregates."""
+        if self.aggregate is None:
+            return [("aggregateIPv6", WITH_AGGREGATE)] if self.aggregate_ipv6 else []
         broken = []
         aggregate = ipaddress.ip_network(self.aggregate)
         aggregates = {aggregate.version: aggregate}
@@ -260,24 +372,55 @@ class EIPPoolSpec(Manifest):
             broken.append(("aggregateIPv6", f"left out, as aggregate is an IPv6 prefix already, {aggregate}"))
         elif self.aggregate_ipv6 is not None:
             aggregates[6] = ipaddress.IPv6Network(self.aggregate_ipv6)
-        nets = [ipaddress.ip_network(text) for text in self.addresses]
-        for index, net in enumerate(nets):
+        for index, net in nets:
             around = aggregates.get(net.version)
-            if around is None:
+            if "/" not in self.addresses[index] and (around is None or not within(net, around)):
+                broken.append((f"addresses.{index}", IN_AGGREGATE))
+            elif around is None:
                 missing = "give aggregateIPv6 as well" if net.version == 6 else f"the aggregate is {aggregate}"
                 broken.append((f"addresses.{index}", f"a prefix within an aggregate of its family: {missing}"))
             elif not within(net, around):
                 broken.append((f"addresses.{index}", f"a prefix within the aggregate {around}"))
-            for other in nets[:index]:
+        return broken
+
+    def _address_errors(self, nets: list[tuple[int, Network]]) -> list[tuple[str, str]]:
+        """Return (field, allowed values) errors if the pool's prefixes overlap or lie outside its BGP aggregates.
+
+        Having too many addresses for `proxyNeighbors` is an error as well.
+        """
+        broken = self._aggregate_errors(nets)
+        if self.proxy_neighbors and sum(net.num_addresses for _, net in nets) > MAX_PROXIED:
+            broken.append(("proxyNeighbors", f"false for a pool of more than {MAX_PROXIED} addresses"))
+        for position, (index, net) in enumerate(nets):
+            for earlier, other in nets[:position]:
                 if net.overlaps(other):
-                    broken.append((f"addresses.{index}", f"a prefix that does not overlap {other} of the same pool"))
+                    text = f"a prefix that does not overlap {self.addresses[earlier]} of the same pool"
+                    broken.append((f"addresses.{index}", text))
+        return list(dict.fromkeys(broken))
+
+    @model_validator(mode="after")
+    def _check_relations(self) -> Self:
+        nets = [(index, ipaddress.ip_network(text)) for index, text in self.prefixes]
+        if len(nets) > MAX_PREFIXES:
+            refuse([("addresses", f"at most {MAX_PREFIXES} prefixes, but it takes {len(nets)} to cover its ranges")])
+        broken = self._address_errors(nets)
+        broken += overlap_errors("portMappings", [each.record() for each in self.port_mappings])
+        broken += overlap_errors("forwards", [each.record() for each in self.forwards])
         for field, given in (
+            ("portMappings.{}.to", [each.to for each in self.port_mappings]),
+            ("forwards.{}.address", [each.address for each in self.forwards]),
             ("excluded.{}", self.excluded),
             ("reservations.{}.address", [each.address for each in self.reservations]),
+            ("healthCheck.address", [self.health_check.address] if self.health_check else []),
         ):
             for index, text in enumerate(given):
-                if not any(within(ipaddress.ip_network(text), net) for net in nets):
+                parts = map(ipaddress.ip_network, prefixes_of(text))
+                if not all(any(within(part, net) for _, net in nets) for part in parts):
                     broken.append((field.format(index), OF_POOL))
+        if self.health_check and "%" in self.health_check.address:
+            broken.append(("healthCheck.address", "an address without a zone"))
+        if self.health_check and self.health_check.host and not self.health_check.path:
+            broken.append(("healthCheck.host", WITH_PATH))
         reserved = [each.address for each in self.reservations]
         for index, address in enumerate(reserved):
             if address in reserved[:index]:

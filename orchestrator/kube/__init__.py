@@ -1,1 +1,1 @@
-"""Kubernetes beside the leader: intent comes in, what became of it goes out. No failover waits for any of it."""
+"""Kubernetes integration: reads custom resources and writes their status. Failover never waits for it."""

@@ -1,10 +1,10 @@
-"""Announcements of MetalLB's own speakers that take our pools: an address would answer in two places."""
+"""Detects MetalLB advertisements that select bgplb's pools, which would announce an address from two places."""
 
 from collections.abc import Iterable, Mapping
 
-from orchestrator.kube.objects import RESERVED
-from orchestrator.kube.plan import OURS
-from orchestrator.kube.shapes import Json, Object, Resource
+from orchestrator.kube.patches import OURS
+from orchestrator.kube.resources import Json, Object, Resource
+from orchestrator.kube.status import RESERVED
 
 METALLB = "metallb.io/v1beta1"
 KINDS = ("L2Advertisement", "BGPAdvertisement")
@@ -12,16 +12,16 @@ LEAVE_OUT = (
     "ipAddressPoolSelectors: "
     "[{matchExpressions: [{key: app.kubernetes.io/managed-by, operator: NotIn, values: [bgplb]}]}]"
 )
-"""What makes one leave our pools alone."""
+"""The selector with which an advertisement excludes bgplb's pools."""
 
 
 def resources(namespace: str) -> tuple[Resource, ...]:
-    """Both kinds, where MetalLB reads them."""
+    """Return the API resource types for watching L2Advertisements and BGPAdvertisements in MetalLB's namespace."""
     return tuple(Resource(METALLB, kind, f"{kind.lower()}s", namespace) for kind in KINDS)
 
 
 def taking(pool: str, found: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
-    """KIND/NAME of those that take a pool; `found`: by kind."""
+    """Return KIND/NAME of each MetalLB advertisement that selects the pool. `found` lists them all by kind."""
     return tuple(
         sorted(
             f"{kind}/{each.metadata.name}" for kind, all_ in found.items() for each in all_ if takes(each.spec, (pool,))
@@ -30,7 +30,7 @@ def taking(pool: str, found: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
 
 
 def takes(spec: Json, pools: Iterable[str]) -> bool:
-    """Whether an advertisement selects one of our IPAddressPools. One that selects none by itself takes all."""
+    """Whether an advertisement selects one of these pools. Without pool names or selectors it selects every pool."""
     names, selectors = spec.get("ipAddressPools") or (), spec.get("ipAddressPoolSelectors") or ()
     return bool(set(names) & {name + end for name in pools for end in ("", RESERVED)}) or any(
         map(_selects, selectors if names or selectors else ({},))
@@ -38,7 +38,7 @@ def takes(spec: Json, pools: Iterable[str]) -> bool:
 
 
 def _selects(selector: Json) -> bool:
-    """Whether a selector of labels takes what we label."""
+    """Whether a label selector matches the labels on bgplb's IPAddressPools."""
     if any(OURS.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
         return False
     return all(_holds(each) for each in selector.get("matchExpressions") or ())

@@ -1,47 +1,50 @@
-"""What Services get of the pools: addresses in use, what MetalLB is told of each Service, and why one waits.
+"""The Service controller: tracks addresses in use, annotates Services for MetalLB and reports why one has no address.
 
-Tenants write Services. What is written for them goes a way of its own, so that no pool has to wait for them.
+Tenants control Services, so writes to Services have a separate work queue and cannot delay updates to pools.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from fsm.ports import Clock
 from fsm.records import PoolSpec
 from orchestrator.daemon.clock import iso
-from orchestrator.kube import claims, plan
+from orchestrator.kube import patches, service_annotations
+from orchestrator.kube.address_ranges import left
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.follow import Followed
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.memory import Memory
-from orchestrator.kube.mirror import Mirror, Subject
-from orchestrator.kube.room import left
-from orchestrator.kube.shapes import SERVICES
-from orchestrator.kube.tenants import Service, read_service
+from orchestrator.kube.informer import Followed
+from orchestrator.kube.released_addresses import Memory
+from orchestrator.kube.resources import SERVICES
+from orchestrator.kube.service import WAITING as WAITING_CONDITION
+from orchestrator.kube.service import Service, read_service
+from orchestrator.kube.workqueue import Mirror, Subject
 
 WAIT_S = 3.0
-"""How long a Service may be without an address before it is told why: MetalLB is quicker where it can give one."""
+"""How long a Service may be pending before it gets a Waiting condition. MetalLB normally assigns an address sooner."""
 BALANCERS = "spec.type=LoadBalancer"
-"""Which Services matter at all."""
+"""The field selector for the Services to watch."""
 TOLD, WAITING = "Service", "waiting Service"
-"""Two kinds of subjects: what MetalLB is to know of it, at once, and why it has no address."""
+"""The two kinds of work item: update a Service's MetalLB annotations, and update its Waiting condition."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pools:
-    """What there is to be had."""
+    """The callbacks and settings through which the Service controller looks up EIPPools and MetalLB's availability."""
 
     accepted: Callable[[str], PoolSpec | None]
     stated: Callable[[str], bool]
-    """Whether there may be such an object, also one that is not accepted yet, or refused, which it says itself."""
-    metallb: Callable[[], claims.Reason]
-    """Why MetalLB gives no addresses at all; empty if it does."""
+    """Whether an EIPPool of this name may exist, even if pending or rejected, which its own status reports."""
+    metallb: Callable[[], service_annotations.Reason]
+    """Why MetalLB cannot allocate any address; empty strings if it can."""
     balancer: str
-    """The class of Services that it serves."""
+    """The `loadBalancerClass` that MetalLB serves, or `auto`."""
 
 
 class Allocation:
-    """Follows all Services, and looks at each when something else may be to be said of it."""
+    """Watches LoadBalancer Services and keeps their MetalLB annotations and Waiting conditions up to date."""
 
     def __init__(
         self,
@@ -52,93 +55,111 @@ class Allocation:
         pools: Pools,
         changed: Callable[[Iterable[str]], None],
     ) -> None:
-        """`changed` hears of addresses that came into use or went out of it."""
+        """Set up the Service informer and work queue. `changed` receives the IPs that Services gain or release."""
         self._wall_ms, self._pools, self._changed = wall_ms, pools, changed
-        self.followed = Followed(api, SERVICES, read_service, clock, self._heard, selector=BALANCERS)
-        self.mirror = Mirror(api, self._plan, self._learn, clock, wall_ms, log)
+        self._condition = api.in_group(WAITING_CONDITION)
+        self._classes: Counter[str] = Counter()
+        """The number of Services with an address from MetalLB, by `loadBalancerClass`."""
+        read = partial(read_service, group=api.group)
+        self.followed = Followed(api, SERVICES, read, clock, self._on_service, selector=BALANCERS)
+        self.mirror = Mirror(api, self._plan, self._on_response, clock, wall_ms, log)
         self.used = AddressesInUse()
         self.memory = Memory()
-        self._naming: dict[str, dict[str, None]] = {}
-        """Services by the pool that they name, and those without an address by each that they want."""
-        self._told: dict[str, tuple[object, ...]] = {}
-        """Pools as they were when those who name them were looked at."""
+        self._dependents: dict[str, dict[str, None]] = {}
+        """Services indexed by the pool they name; pending Services also by each address they request."""
+        self._pool_states: dict[str, tuple[object, ...]] = {}
+        """Each pool's state when its Services were last queued."""
 
-    def _heard(self, before: Service | None, now: Service | None) -> None:
+    def _on_service(self, before: Service | None, now: Service | None) -> None:
         head = (now or before or Service()).metadata
-        who = f"{head.namespace}/{head.name}"
-        for topic in _topics(before):
-            self._naming[topic].pop(who, None)
-            if not self._naming[topic]:
-                del self._naming[topic]
-        for topic in _topics(now):
-            self._naming.setdefault(topic, {})[who] = None
+        key = f"{head.namespace}/{head.name}"
+        if before is not None and before.allocated:
+            self._classes -= Counter([before.balancer])
+        if now is not None and now.allocated:
+            self._classes[now.balancer] += 1
+        for dependency in _dependencies(before):
+            self._dependents[dependency].pop(key, None)
+            if not self._dependents[dependency]:
+                del self._dependents[dependency]
+        for dependency in _dependencies(now):
+            self._dependents.setdefault(dependency, {})[key] = None
         had, has = (each.addresses if each is not None else frozenset[str]() for each in (before, now))
         if had != has:
-            self.used.change(who, had, has)
+            self.used.change(key, had, has)
             for address in had ^ has:
-                self._look(address)
+                self._enqueue_dependents(address)
         if before is not None and now is None and (pool := self._pools.accepted(before.pool)) and pool.keep_addresses:
-            self.memory.keep(pool.name, who, had)
+            self.memory.keep(pool.name, key, had)
         elif now is not None and has:
-            self.memory.forget(now.pool, who)
+            self.memory.forget(now.pool, key)
         if had != has:
             self._changed(had ^ has)
         if now is None:
             return
-        if any(plan.for_service(now, self._annotations(who, now))):
-            self.mirror.look((TOLD, who), 0.0)
-        if _waits(now):
-            self.mirror.look((WAITING, who), WAIT_S)
+        if any(patches.for_service(now, self._annotations(key, now))):
+            self.mirror.look((TOLD, key), 0.0)
+        if _is_pending(now):
+            self.mirror.look((WAITING, key), WAIT_S)
         elif now.waits is not None:
-            self.mirror.look((WAITING, who), 0.0)
+            self.mirror.look((WAITING, key), 0.0)
 
-    def _learn(self, _write: plan.Write, answer: bytes | ApiError) -> None:
+    def _on_response(self, _write: patches.Write, answer: bytes | ApiError) -> None:
         if isinstance(answer, bytes):
             self.followed.learn(answer)
 
     def look_at(self, pool: str) -> None:
-        """Something may be new of a pool: those who name it are looked at again when that matters to them."""
+        """Queue an EIPPool's Services for reconciling if its spec, address exhaustion or MetalLB's status changed."""
         spec = self._pools.accepted(pool)
-        room = [left(spec, self.used, version) > 0 for version in (4, 6)] if spec is not None else []
-        now = spec, self._pools.metallb(), *room
-        if self._told.get(pool) != now:
-            self._told[pool] = now
-            self._look(pool)
+        has_free = [left(spec, self.used, version) > 0 for version in (4, 6)] if spec is not None else []
+        now = spec, self._pools.metallb(), *has_free
+        if self._pool_states.get(pool) != now:
+            self._pool_states[pool] = now
+            self._enqueue_dependents(pool)
 
-    def _look(self, topic: str) -> None:
-        for who in self._naming.get(topic, ()):
-            self.mirror.look((TOLD, who))
-            self.mirror.look((WAITING, who), WAIT_S)
+    def _enqueue_dependents(self, dependency: str) -> None:
+        for key in self._dependents.get(dependency, ()):
+            self.mirror.look((TOLD, key))
+            self.mirror.look((WAITING, key), WAIT_S)
 
-    def _annotations(self, who: str, service: Service) -> Mapping[str, str]:
-        return claims.annotations(
-            service, self._pools.accepted(service.pool), self.used, self.memory.of(service.pool, who)
+    def _annotations(self, key: str, service: Service) -> Mapping[str, str]:
+        return service_annotations.annotations(
+            service, self._pools.accepted(service.pool), self.used, self.memory.of(service.pool, key)
         )
 
-    def _plan(self, subject: Subject) -> Iterable[plan.Write]:
-        """The calls that a Service needs now."""
-        kind, who = subject
-        namespace, _, name = who.partition("/")
+    def _plan(self, subject: Subject) -> Iterable[patches.Write]:
+        """Return the API writes that update the queued Service's MetalLB annotations or its Waiting condition."""
+        kind, key = subject
+        namespace, _, name = key.partition("/")
         service = self.followed.get(name, namespace)
         if service is None:
             return ()
         if kind == TOLD:
-            return plan.for_service(service, self._annotations(who, service))
-        why: claims.Reason | None = None
-        if _waits(service):
+            return patches.for_service(service, self._annotations(key, service))
+        why: service_annotations.Reason | None = None
+        if _is_pending(service):
             spec = self._pools.accepted(service.pool)
             if spec is None and self._pools.stated(service.pool):
                 return ()
-            why = claims.why_none(service, spec, self.used, self._pools.metallb(), self._pools.balancer)
-        return plan.for_waiting(service, why, iso(self._wall_ms()) or "")
+            why = service_annotations.why_none(
+                service, spec, self.used, self._pools.metallb(), self._served_class(service)
+            )
+        return patches.for_waiting(service, why, iso(self._wall_ms()) or "", self._condition)
+
+    def _served_class(self, service: Service) -> str | None:
+        """MetalLB's `loadBalancerClass`, configured or inferred from Services with addresses; None if unknown."""
+        if self._pools.balancer != "auto":
+            return self._pools.balancer
+        if service.balancer in self._classes:
+            return service.balancer
+        return max(self._classes, key=self._classes.__getitem__, default=None)
 
 
-def _waits(service: Service) -> bool:
+def _is_pending(service: Service) -> bool:
     return bool(service.pool) and not service.addresses
 
 
-def _topics(service: Service | None) -> tuple[str, ...]:
-    """What a Service hangs on: the pool that it names, and while it has no address those that it wants."""
+def _dependencies(service: Service | None) -> tuple[str, ...]:
+    """Return what a Service depends on: the name of its EIPPool and, while it is pending, the IPs it requests."""
     if service is None or not service.pool:
         return ()
-    return (service.pool, *(service.asked if _waits(service) else ()))
+    return (service.pool, *(service.asked if _is_pending(service) else ()))

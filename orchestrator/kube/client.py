@@ -1,4 +1,4 @@
-"""The API server: log-in by a kubeconfig or from within a pod, one call at a time, and errors as one kind of value."""
+"""A minimal Kubernetes API client with kubeconfig or in-cluster credentials. All failures raise `ApiError`."""
 
 import asyncio
 import re
@@ -10,23 +10,25 @@ import aiohttp
 import msgspec
 from kubernetes.aio.client import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
-from kubernetes.aio.config import ConfigException, load_incluster_config, load_kube_config
+from kubernetes.aio.config import ConfigException
 
 from fsm.wording import shown
+from orchestrator.intent.manifests import GROUP
+from orchestrator.kube import credentials
 
 CONNECT_S = 5.0
 CALL_S = 10.0
-"""A server that takes 5 s for an answer is slow and not dead."""
-CONNECTIONS = 24
-"""Watches, which keep theirs, and writes."""
+"""The response timeout. It must tolerate a slow server that takes 5 s to reply."""
+CONNECTIONS = 64
+"""The connection limit, with room for a dozen watches and the concurrent writes of three work queues."""
 PIECE_BYTES = 2**16
-"""How much of an answer is read at a time; everything else in the process has its turn in between."""
+"""The read buffer size. Other tasks run between chunks of a response."""
 MANAGER = "bgplb"
-"""Owner of the fields that we apply."""
+"""The default field manager for server-side apply."""
 
 
 class _Status(msgspec.Struct, frozen=True):
-    """What the API server answers when it refuses."""
+    """The body of an API server's error response."""
 
     code: int = 0
     reason: str = ""
@@ -34,8 +36,7 @@ class _Status(msgspec.Struct, frozen=True):
 
 
 class ApiError(Exception):
-    """A call that was refused, or not answered: then `code` is 0. `retry_after_s`: when the server wants to be asked
-    again."""
+    """A failed API call. `code` is the HTTP status, or 0 without a response; `retry_after_s` is from Retry-After."""
 
     def __init__(self, code: int, text: str, retry_after_s: float = 0.0) -> None:
         self.code, self.retry_after_s = code, retry_after_s
@@ -43,44 +44,53 @@ class ApiError(Exception):
 
     @property
     def unknown_field(self) -> str:
-        """The field that the definition of its kind does not have, of what was applied; empty for other errors.
+        """The path of the field that the API server rejected as missing from the CRD's schema; "" for other errors.
 
-        An API server answers that with code 500, as if it were broken.
+        The API server reports this client error with status 500.
         """
         found = re.search(r"(\.[\w.]+): field not declared in schema", str(self))
         return found[1].strip(".") if found is not None else ""
 
     @property
     def is_the_servers(self) -> bool:
-        """It says nothing of what was asked for: the server is gone, broken or busy."""
-        return (self.code in (0, 429) or self.code >= 500) and not self.unknown_field
+        """Whether the server is unreachable, failing or overloaded, as opposed to rejecting this request."""
+        rejected = self.unknown_field or "failed calling webhook" in str(self)
+        return (self.code in (0, 429) or self.code >= 500) and not rejected
 
 
 class TooLarge(ApiError):
-    """An answer that is larger than it may be."""
+    """The response exceeded the caller's size limit."""
 
 
-async def _pieces(content: aiohttp.StreamReader, quiet_s: float) -> AsyncIterator[bytes]:
-    """What comes, each within that time."""
+async def _chunks(content: aiohttp.StreamReader, quiet_s: float) -> AsyncIterator[bytes]:
+    """Yield chunks of the response body. Raises TimeoutError after `quiet_s` without data."""
     while True:
         async with asyncio.timeout(quiet_s):
-            piece = await content.readany()
-        if not piece:
+            chunk = await content.readany()
+        if not chunk:
             return
-        yield piece
+        yield chunk
 
 
 class Api:
-    """One log-in at an API server. After a 401 the next call logs in anew: tokens and certificates are replaced."""
+    """An authenticated session with the API server. After a 401 it reloads its credentials, which may have rotated."""
 
-    def __init__(self, kubeconfig: Path | None) -> None:
-        """`kubeconfig` None: the service account of the pod that this runs in."""
-        self._kubeconfig = kubeconfig
+    def __init__(self, kubeconfig: Path | None, group: str = GROUP) -> None:
+        """Set up a client with the credentials in `kubeconfig`, or the pod's service account if that is None.
+
+        `group` is the API group of bgplb's CRDs in this cluster. It replaces the default group in request paths.
+        """
+        self._kubeconfig, self.group = kubeconfig, group
+        self._login = asyncio.Lock()
         self._configuration: Configuration | None = None
         self._session: aiohttp.ClientSession | None = None
 
+    def in_group(self, name: str) -> str:
+        """Translate an apiVersion or other GROUP/NAME from the default API group to this cluster's."""
+        return self.group + name.removeprefix(GROUP) if name.startswith(f"{GROUP}/") else name
+
     async def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         session, self._session = self._session, None
         if session is not None:
             await session.close()
@@ -88,17 +98,13 @@ class Api:
     async def _log_in(self) -> tuple[aiohttp.ClientSession, Configuration]:
         if self._session is not None and self._configuration is not None:
             return self._session, self._configuration
-        found = Configuration()
-        found.retries = False
         try:
-            if self._kubeconfig is None:
-                load_incluster_config(client_configuration=found)  # type: ignore[no-untyped-call]
-            else:
-                file = str(self._kubeconfig)
-                await load_kube_config(file, client_configuration=found, persist_config=False)  # type: ignore[no-untyped-call]
+            found = await credentials.load(self._kubeconfig)
             tls = RESTClientObject(found).ssl_context
         except (ConfigException, OSError, ValueError) as error:
-            raise ApiError(0, f"no log-in by {self._kubeconfig or 'the service account'}: {error}") from None
+            raise ApiError(
+                0, f"cannot load credentials from {self._kubeconfig or 'the service account'}: {error}"
+            ) from None
         connector = aiohttp.TCPConnector(ssl=tls, limit=CONNECTIONS)
         self._session = aiohttp.ClientSession(connector=connector, read_bufsize=PIECE_BYTES)
         self._configuration = found
@@ -115,44 +121,52 @@ class Api:
         content: str = "application/json",
         quiet_s: float = CALL_S,
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """An answer, piece by piece as it comes; `quiet_s` is how long nothing may come. Raises ApiError.
+        """Send a request and stream the response body, with an idle timeout of `quiet_s`. Raises ApiError.
 
-        The time is watched here: `sock_read` of aiohttp 3.14 goes on after a large answer, and ends the next call on
-        that connection at once (aio-libs/aiohttp#12953; its repair leaves this case).
+        The timeout is implemented here because aiohttp 3.14's `sock_read` timer keeps running after a large response
+        and aborts the next call on that connection (aio-libs/aiohttp#12953, whose fix misses this case).
         """
-        session, configuration = await self._log_in()
+        async with self._login:
+            session, configuration = await self._log_in()
         headers = {"Accept": "application/json", "Content-Type": content}
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
         data = None if body is None else msgspec.json.encode(body)
         try:
             token = await configuration.get_api_key_with_prefix("BearerToken", alias="authorization")
             if token:
-                headers["Authorization"] = token
-            url = configuration.host + path
-            called = session.request(
-                method, url, params=query, data=data, headers=headers, timeout=timeout, proxy=configuration.proxy
+                headers["Authorization"] = token.strip()
+            url = configuration.host + path.replace(f"/apis/{GROUP}/", f"/apis/{self.group}/", 1)
+            request = session.request(
+                method,
+                url,
+                params=query,
+                data=data,
+                headers=headers,
+                timeout=timeout,
+                proxy=configuration.proxy,
+                server_hostname=configuration.tls_server_name or None,
             )
             async with asyncio.timeout(quiet_s):
-                answer = await called
-            async with answer:
-                if answer.status >= 300:
-                    raise await self._refused(answer)
-                yield _pieces(answer.content, quiet_s)
+                response = await request
+            async with response:
+                if response.status >= 300:
+                    raise await self._error_from(response)
+                yield _chunks(response.content, quiet_s)
         except (aiohttp.ClientError, ConfigException, TimeoutError, OSError, ValueError) as error:
-            # In a time-out aiohttp names the whole call: one server that is silent is one trouble, not a thousand.
+            # aiohttp's timeout message includes the URL. Omit it so that one outage is reported only once.
             why = "time-out" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
             raise ApiError(0, f"{configuration.host} does not answer: {why}") from None
 
-    async def _refused(self, answer: aiohttp.ClientResponse) -> ApiError:
-        data = await answer.read()
-        if answer.status == 401:
+    async def _error_from(self, response: aiohttp.ClientResponse) -> ApiError:
+        data = await response.read()
+        if response.status == 401:
             await self.close()
         try:
             text = msgspec.json.decode(data, type=_Status).message
         except msgspec.MsgspecError:
             text = data[:200].decode(errors="replace")
-        after = answer.headers.get("Retry-After", "")
-        return ApiError(answer.status, shown(text), float(after) if after.isdigit() else 0.0)
+        after = response.headers.get("Retry-After", "")
+        return ApiError(response.status, shown(text), float(after) if after.isdigit() else 0.0)
 
     async def call(
         self,
@@ -164,17 +178,20 @@ class Api:
         content: str = "application/json",
         most: int | None = None,
     ) -> bytes:
-        """A whole answer. Raises ApiError; TooLarge where it has more than `most` bytes."""
-        async with self.open(method, path, query, body, content=content) as answer:
-            pieces, size = list[bytes](), 0
-            async for piece in answer:
-                size += len(piece)
+        """Send a request and return the response body. Raises ApiError, or TooLarge beyond `most` bytes."""
+        async with self.open(method, path, query, body, content=content) as response:
+            chunks, size = list[bytes](), 0
+            async for chunk in response:
+                size += len(chunk)
                 if most is not None and size > most:
-                    raise TooLarge(0, f"{path}: an answer of more than {most} bytes")
-                pieces.append(piece)
-            return b"".join(pieces)
+                    raise TooLarge(0, f"{path}: the response exceeds {most} bytes")
+                chunks.append(chunk)
+            return b"".join(chunks)
 
     async def apply(self, path: str, body: object, manager: str = MANAGER) -> bytes:
-        """Server-side apply: the fields that are given become ours, and those that we gave up go."""
+        """Send `body` to the object at `path` as a server-side apply, and return the response body.
+
+        The field manager `manager` takes ownership of the fields in `body`. Fields that it owned and omits are removed.
+        """
         query = {"fieldManager": manager, "force": "true"}
         return await self.call("PATCH", path, query, body, content="application/apply-patch+yaml")

@@ -1,7 +1,7 @@
-"""The controller: where this replica leads, it brings intent in from the API server and tells what became of it.
+"""The Kubernetes controller. On the leader, it reads custom resources and writes their status.
 
-It reads what the leader knows and offers it intent, and nothing else connects the two: whatever happens here, the
-leader goes on with what was accepted.
+It only reads the leader's cache of etcd and passes the desired configuration to the leader. If the controller fails,
+the leader continues with the configuration already in etcd.
 """
 
 import asyncio
@@ -20,16 +20,17 @@ from orchestrator.config.orchestrator import Kubernetes
 from orchestrator.config.problems import Problem
 from orchestrator.daemon.clock import iso
 from orchestrator.daemon.process import first_end
-from orchestrator.intent.reading import Before, Intent
-from orchestrator.kube import advertisements, objects, plan, tenancy
+from orchestrator.intent.loader import Before, Intent
+from orchestrator.kube import advertisements, egress_controller, patches, status
 from orchestrator.kube.allocation import BALANCERS, Allocation, Pools
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.follow import Followed
+from orchestrator.kube.egress_controller import Tenancy
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.mirror import Mirror, Subject
-from orchestrator.kube.objects import RESERVED
+from orchestrator.kube.informer import Followed
+from orchestrator.kube.metallb_queue import MetalLBQueue
+from orchestrator.kube.node_lifecycle import ClusterNode, NodeLifecycle
 from orchestrator.kube.occupancy import occupancy
-from orchestrator.kube.shapes import (
+from orchestrator.kube.resources import (
     GROUPS,
     NODES,
     PEERS,
@@ -37,29 +38,31 @@ from orchestrator.kube.shapes import (
     ROUTES,
     SERVICES,
     Json,
-    Node,
     Object,
     Resource,
 )
+from orchestrator.kube.service import read_service
 from orchestrator.kube.source import Accepted, fit, state_intent
-from orchestrator.kube.tenancy import Tenancy
-from orchestrator.kube.tenants import read_service
+from orchestrator.kube.status import RESERVED
+from orchestrator.kube.workqueue import Mirror, Subject
+from orchestrator.store.cache import Knowledge
 from orchestrator.store.keys import Keys
-from orchestrator.store.knowledge import Knowledge
 from orchestrator.store.port import Change
 
 LOOK_S = 0.25
-"""How often is looked at what the store brought."""
+"""The polling interval for store changes and leadership."""
 GATEWAYS_S = 1.0
-"""How often gateways are judged for what is said of them."""
+"""The interval at which gateway health is evaluated for status updates."""
 RETRY_S = 1.0
+OLD_PEER_CRD_S = 600.0
+"""How long handshake times are left out after an outdated TunnelPeer CRD rejected them."""
 TOO_OLD_S = 60.0
-"""How long a MetalLB that does not know a field is told nothing: somebody may bring it up to date."""
+"""How long writes to MetalLB pause after it rejects an unknown field. They then resume, in case it was upgraded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """What the controller may ask of the leader, and the one thing that it tells him."""
+    """The callbacks and etcd cache through which the controller reads the leader's state and submits configuration."""
 
     leads: Callable[[], bool]
     knowledge: Knowledge
@@ -67,11 +70,11 @@ class Leader:
     """The last instant at which the store's copy was known to be current."""
     conflicts: Callable[[], Iterable[Problem]]
     offer: Callable[[Intent | None], None]
-    """None: nobody says any more what is wanted."""
+    """Submits the cluster's desired configuration, or None when it is no longer known."""
 
 
 class Controller:
-    """Lives as long as its replica; works while that leads."""
+    """Runs the Kubernetes integration whenever this replica is the leader."""
 
     def __init__(
         self,
@@ -87,16 +90,16 @@ class Controller:
         self.wall_ms, self.lease_ttl_ms, self.log = wall_ms, lease_ttl_ms, log
         self._touched: set[str] = set()
         self.term: Term | None = None
-        """The leadership that lasts; None while another replica leads."""
+        """The controller state of the current leadership term; None on a follower."""
 
     def saw(self, changes: Iterable[Change]) -> None:
-        """The store changed: only noted here, since a failover may be under way."""
+        """Note which etcd keys changed. The Kubernetes status updates follow later, so that they delay no failover."""
         if self.term is not None:
-            passed = (self.keys.heartbeats_prefix, self.keys.histories_prefix)
-            self._touched |= {change.key for change in changes if not change.key.startswith(passed)}
+            ignored = (self.keys.heartbeats_prefix, self.keys.histories_prefix)
+            self._touched |= {change.key for change in changes if not change.key.startswith(ignored)}
 
     def touched(self) -> Iterator[Place]:
-        """What has changed since the last question."""
+        """Yield, in parsed form, the etcd keys that changed since the last call."""
         keys, self._touched = self._touched, set()
         for key in keys:
             try:
@@ -105,18 +108,18 @@ class Controller:
                 continue
 
     def problems(self) -> tuple[str, ...]:
-        """Why the API server is not heard or not told, as one line."""
+        """Return the current errors in reading from or writing to the Kubernetes API; empty on a follower."""
         return self.term.problems() if self.term is not None else ()
 
     async def addresses(self, name: str) -> Json:
-        """Who has which address of a pool. Raises KeyError if there is none, ApiError if nobody can tell.
+        """Report a pool's address usage. Raises KeyError for an unknown pool, ApiError if listing Services fails.
 
-        Who does not lead knows no Services, and reads them once.
+        A follower has no Service cache, so it lists the Services for this call.
         """
         pool = self.leader.knowledge.pool_specs()[name]
         used = self.term.used() if self.term is not None else None
         if used is None:
-            used, api = AddressesInUse(), Api(self.settings.kubeconfig)
+            used, api = AddressesInUse(), Api(self.settings.kubeconfig, self.settings.api_group)
             try:
                 found = Followed(api, SERVICES, read_service, self.clock, lambda *_: None, selector=BALANCERS)
                 await found.read()
@@ -127,15 +130,15 @@ class Controller:
         return occupancy(pool, used)
 
     async def run(self) -> NoReturn:
-        """For ever, and whatever goes wrong."""
+        """Run the informers and work queues whenever this replica is the leader, restarting them after any error."""
         while True:
             if self.leader.leads():
-                api = Api(self.settings.kubeconfig)
+                api = Api(self.settings.kubeconfig, self.settings.api_group)
                 try:
                     self.term = Term(self, api)
                     await self.term.run()
-                except Exception as error:  # noqa: BLE001 - whatever it is: the leader goes on without Kubernetes
-                    self.log("the controller begins anew", reason=f"{type(error).__name__}: {error}")
+                except Exception as error:  # noqa: BLE001 - the leader must keep running without Kubernetes
+                    self.log("restarting the Kubernetes controller", reason=f"{type(error).__name__}: {error}")
                 finally:
                     self.term = None
                     self.leader.offer(None)
@@ -144,21 +147,23 @@ class Controller:
 
 
 class Term:
-    """One leadership: what the API says, and what is to be told."""
+    """Runs the Kubernetes informers and work queues for one continuous period in which this replica is the leader."""
 
     def __init__(self, controller: Controller, api: Api) -> None:
-        self._controller, self._known, self._clock = controller, controller.leader.knowledge, controller.clock
-        self._wake, self._restated = asyncio.Event(), False
+        self._controller, self._cache, self._clock = controller, controller.leader.knowledge, controller.clock
+        self._wake, self._intent_stale = asyncio.Event(), False
         self._intent: Intent | None = None
         self._problems: Mapping[Subject, tuple[str, ...]] = {}
-        self._views: objects.Views = {}
+        self._views: status.Views = {}
         self._peers: dict[str, Any] = {}
         self._too_old = float("-inf"), ""
         """Until when MetalLB counts as too old, and the field that it did not know."""
+        self._old_peer_crd_until_s = float("-inf")
         ports = self._clock, controller.wall_ms, controller.log
-        self._mirror = Mirror(api, self._plan, self._learn, *ports)
+        self._address_pools = MetalLBQueue(api, self._plan, self._on_response, *ports)
+        self._queue = Mirror(api, self._status_writes, self._on_response, *ports)
         pools = Pools(
-            lambda name: self._known.pool_specs().get(name),
+            lambda name: self._cache.pool_specs().get(name),
             lambda name: not self._objects[POOLS].known or self._objects[POOLS].get(name) is not None,
             self._without_metallb,
             controller.settings.load_balancer_class,
@@ -169,134 +174,154 @@ class Term:
         )
 
         def follow(resource: Resource) -> Followed[Object]:
-            changed = self._wanted_changed if resource in (POOLS, GROUPS) else self._told_changed
+            changed = self._input_changed if resource in (POOLS, GROUPS) else self._output_changed
             return Followed(api, resource, Decoder(Object).decode, self._clock, partial(changed, resource))
 
         self._objects = {each: follow(each) for each in (POOLS, GROUPS, PEERS, ROUTES, metallb)}
         self._metallb = self._objects[metallb]
         self._advertisements = [
-            Followed(api, each, Decoder(Object).decode, self._clock, self._advertised)
+            Followed(api, each, Decoder(Object).decode, self._clock, self._advertisement_changed)
             for each in advertisements.resources(controller.settings.metallb_namespace)
         ]
-        self._nodes = Followed(api, NODES, Decoder(Node).decode, self._clock, self._node_changed)
-        label = controller.settings.vpc_label
-        self._tenancy = Tenancy(api, self._clock, self._known, label, self._restate, self._mirror.look)
-        self._followed: tuple[Followed[Any], ...] = (
+        self._nodes = Followed(api, NODES, Decoder(ClusterNode).decode, self._clock, self._node_changed)
+        self._lifecycle = NodeLifecycle(self._nodes.get)
+        label = controller.settings.vpc_label_prefix
+        self._egress = Tenancy(
+            api,
+            self._clock,
+            self._cache,
+            label,
+            self._invalidate_intent,
+            self._queue.look,
+            partial(self._queue.look, after_s=0.0),
+        )
+        self._informers: tuple[Followed[Any], ...] = (
             *self._objects.values(), self._nodes, self._services.followed, *self._advertisements,
-            *self._tenancy.followed,
+            *self._egress.followed,
         )  # fmt: skip
 
     def problems(self) -> tuple[str, ...]:
-        """What of the API server does not work, each reason once."""
-        silent = [
+        """The distinct errors of the informers and the work queue, ignoring optional CRDs that are not installed."""
+        errors = [
             each.trouble
-            for each in self._followed
+            for each in self._informers
             if each.trouble
             and not (each.absent and each in (self._metallb, *self._advertisements))
-            and not self._tenancy.absent(each)
+            and not self._egress.absent(each)
         ]
-        return tuple(f"Kubernetes: {text}" for text in dict.fromkeys([*silent, self._mirror.trouble]) if text)
+        errors += self._address_pools.errors().values()
+        return tuple(f"Kubernetes: {text}" for text in dict.fromkeys([*errors, self._queue.trouble]) if text)
 
     async def run(self) -> None:
-        """Until the leadership ends."""
+        """Run the informers and work queues until this replica loses leadership."""
         await first_end(
-            asyncio.create_task(self._until_led_by_others(), name="leadership"),
-            asyncio.create_task(self._follow_intent(), name="intent of the cluster"),
-            asyncio.create_task(self._follow_store(), name="news of the store"),
-            asyncio.create_task(self._mirror.run(), name="mirror of the API"),
-            asyncio.create_task(self._services.mirror.run(), name="what Services are told"),
-            *(asyncio.create_task(each.run(), name=each.resource.plural) for each in self._followed),
+            asyncio.create_task(self._until_leadership_lost(), name="leadership"),
+            asyncio.create_task(self._follow_intent(), name="cluster intent"),
+            asyncio.create_task(self._follow_store(), name="store changes"),
+            asyncio.create_task(self._queue.run(), name="status work queue"),
+            asyncio.create_task(self._address_pools.queue.run(), name="MetalLB work queue"),
+            asyncio.create_task(self._services.mirror.run(), name="Service work queue"),
+            *(asyncio.create_task(each.run(), name=each.resource.plural) for each in self._informers),
         )
 
-    async def _until_led_by_others(self) -> None:
+    async def _until_leadership_lost(self) -> None:
         while self._controller.leader.leads():
             await self._clock.sleep(LOOK_S)
 
-    # ---- inwards -----------------------------------------------------------------------------------------------------
+    # ---- from Kubernetes to the leader -------------------------------------------------------------------------------
 
-    def _wanted_changed(self, resource: Resource, before: Object | None, now: Object | None) -> None:
-        if before is None or now is None or _stated(before) != _stated(now):
-            self._restate()
+    def _input_changed(self, resource: Resource, before: Object | None, now: Object | None) -> None:
+        if before is None or now is None or _intent_fields(before) != _intent_fields(now):
+            self._invalidate_intent()
         if before is None and now is not None:
             self._services.memory.learn(now.metadata.name, now.status.get("released", ()))
-        self._mirror.look((resource.kind, _name(before, now)), 0.0)
+        self._queue.look((resource.kind, _name(before, now)), 0.0)
 
-    def _told_changed(self, resource: Resource, before: Object | None, now: Object | None) -> None:
+    def _output_changed(self, resource: Resource, before: Object | None, now: Object | None) -> None:
         name = _name(before, now)
-        self._mirror.look((PEERS.kind, name) if resource is PEERS else (POOLS.kind, name.removesuffix(RESERVED)))
+        self._queue.look((PEERS.kind, name) if resource is PEERS else (POOLS.kind, name.removesuffix(RESERVED)))
 
-    def _advertised(self, before: Object | None, now: Object | None) -> None:
-        """MetalLB's own speakers announce something else."""
+    def _advertisement_changed(self, before: Object | None, now: Object | None) -> None:
+        """Queue every EIPPool for a status update when a MetalLB advertisement is added, changed or deleted."""
         if before is None or now is None or before.spec != now.spec:
-            for name in self._known.pools:
-                self._mirror.look((POOLS.kind, name))
+            for name in self._cache.pools:
+                self._queue.look((POOLS.kind, name))
 
-    def _node_changed(self, before: Node | None, now: Node | None) -> None:
+    def _node_changed(self, before: ClusterNode | None, now: ClusterNode | None) -> None:
         if before is None or now is None or before.metadata.labels != now.metadata.labels:
-            self._restate()  # all else in it changes every few minutes
+            self._invalidate_intent()
+        elif (before.spec, before.not_ready) != (now.spec, now.not_ready):
+            self._wake.set()
 
     def _addresses_changed(self, addresses: Iterable[str]) -> None:
-        """Some came into use, or went out of it."""
+        """Queue a status update for the EIPPools that contain `addresses`, which Services just gained or released."""
         self._wake.set()
-        prefixes = self._known.told_prefixes()
+        prefixes = self._cache.told_prefixes()
         for address in addresses:
             for machine in prefixes.holders(address):
-                self._mirror.look((POOLS.kind, machine.name))
+                self._queue.look((POOLS.kind, machine.name))
 
-    def _learn(self, write: plan.Write, answer: bytes | ApiError) -> None:
-        """Take in what became of a write."""
-        if isinstance(answer, bytes):
-            if not self._tenancy.learn(write.resource, answer):
-                self._objects[write.resource].learn(answer)
-        elif write.resource == self._metallb.resource and answer.unknown_field:
-            self._too_old = self._clock.now() + TOO_OLD_S, answer.unknown_field
-            self._mirror.look((POOLS.kind, write.name.removesuffix(RESERVED)))
+    def _on_response(self, write: patches.Write, response: bytes | ApiError) -> None:
+        """Cache the object that a Kubernetes write returned, or note an outdated CRD if a field was unknown."""
+        if isinstance(response, bytes):
+            if not self._egress.learn(write.resource, response):
+                self._objects[write.resource].learn(response)
+        elif response.unknown_field == "status.state" and write.resource.kind in egress_controller.KINDS:
+            self._egress.crd_outdated()
+        elif response.unknown_field.endswith(status.HANDSHAKE_TIME):
+            self._old_peer_crd_until_s = self._clock.now() + OLD_PEER_CRD_S
+        elif write.resource == self._metallb.resource:
+            if response.unknown_field:
+                self._too_old = self._clock.now() + TOO_OLD_S, response.unknown_field
+            self._queue.look((POOLS.kind, write.name.removesuffix(RESERVED)))
 
     def _without_metallb(self) -> tuple[str, str]:
-        """Why it gives no addresses, in a word and in a sentence; empty if it does, or nobody knows yet."""
+        """Return the (reason, message) why MetalLB cannot allocate addresses; empty strings if no cause is known."""
         if self._metallb.absent:
             return "MetalLBAbsent", "MetalLB is not installed here"
         until_s, field = self._too_old
         if self._clock.now() < until_s:
-            return "MetalLBTooOld", f"its IPAddressPools have no {field}: bring MetalLB and its definitions up to date"
+            return "MetalLBTooOld", f"its IPAddressPools have no {field}: upgrade MetalLB and its CRDs"
         return (
             ("", "") if self._metallb.known or not self._metallb.trouble else ("MetalLBUnknown", self._metallb.trouble)
         )
 
-    def _restate(self) -> None:
-        """What is wanted may be something else now."""
-        self._restated = True
+    def _invalidate_intent(self) -> None:
+        """Schedule rebuilding the desired configuration from the cluster's objects."""
+        self._intent_stale = True
         self._wake.set()
 
     async def _follow_intent(self) -> None:
-        """Offer what the cluster states, each time that it is something else."""
+        """Submit the cluster's desired configuration to the leader whenever it changes."""
         wanted, nodes = (self._objects[POOLS], self._objects[GROUPS]), self._nodes
         stated, before = Intent(), Before()
         while True:
             await self._wake.wait()
             self._wake.clear()
-            # Nobody wakes us for a kind without objects: it may be the last to be read.
-            while not (all(each.known for each in (*wanted, nodes)) and self._tenancy.known):
+            # Poll, because the last informer to sync triggers no callback if its list is empty.
+            while not (all(each.known for each in (*wanted, nodes)) and self._egress.known):
                 await self._clock.sleep(LOOK_S)
-            if self._restated:
-                self._restated = False
+            if self._intent_stale:
+                self._intent_stale = False
                 pools, groups = (tuple(each.objects.values()) for each in wanted)
                 given = (pools, groups, tuple(nodes.objects.values()), self._accepted())
-                # A thousand pools take a tenth of a second to check, which the loop of a leader does not have.
-                ttl_ms, stating = self._controller.lease_ttl_ms, self._tenancy.stated()
-                stated = await asyncio.to_thread(state_intent, *given, ttl_ms, before, stating)
-            intent = fit(stated, self.used(), self._known.pool_specs())
+                # Validating a thousand pools takes about 100 ms, too long to block the leader's event loop.
+                ttl_ms, egress_objects = self._controller.lease_ttl_ms, self._egress.stated()
+                stated = await asyncio.to_thread(state_intent, *given, ttl_ms, before, egress_objects)
+            intent = fit(stated, self.used(), self._cache.pool_specs())
+            if self._controller.settings.follow_nodes:
+                intent = self._lifecycle.apply(intent, self._cache.groups())
             if intent != self._intent:
                 self._intent = intent
                 self._controller.leader.offer(intent)
-                self._judge()
+                self._update_problems()
 
     def used(self) -> AddressesInUse | None:
-        """Addresses that Services have, once all are known."""
+        """The addresses assigned to Services; None until the Services have been listed."""
         return self._services.used if self._services.followed.known else None
 
     def _accepted(self) -> Accepted:
-        known = self._known
+        known = self._cache
         names = {(kind, name) for kind, found in known.accepted().items() for name in found}
         gateways = {
             group.name: [name for name in group.stated().gateways if ("node", name) in known.agents]
@@ -304,87 +329,98 @@ class Term:
         }
         return Accepted(names, gateways)
 
-    def _judge(self) -> None:
-        """What is wrong with objects, in sentences, by object; those for which that changed are looked at."""
+    def _update_problems(self) -> None:
+        """Collect each custom resource's validation errors and conflicts, and queue a status update if they changed."""
         found: dict[Subject, list[str]] = defaultdict(list)
         refused = self._intent.refused.values() if self._intent is not None else ()
         for problem in (*chain(*refused), *self._controller.leader.conflicts()):
             kind, _, name = problem.object.partition("/")
             found[kind, name].append(str(Problem("", "", problem.field, problem.value, problem.allowed)))
-        before, self._problems = self._problems, {who: tuple(texts) for who, texts in found.items()}
-        for who in before.keys() | self._problems.keys():
-            if before.get(who) != self._problems.get(who):
-                self._mirror.look(who)
+        before, self._problems = self._problems, {subject: tuple(texts) for subject, texts in found.items()}
+        for subject in before.keys() | self._problems.keys():
+            if before.get(subject) != self._problems.get(subject):
+                self._queue.look(subject)
 
-    # ---- outwards ----------------------------------------------------------------------------------------------------
+    # ---- from the store to Kubernetes --------------------------------------------------------------------------------
 
     async def _follow_store(self) -> None:
-        """Look at what the store's changes concern, without haste: no failover is to wait for it."""
+        """Queue status updates for custom resources affected by etcd changes. Polls, so as not to delay failover."""
         while not all(each.known for each in self._objects.values() if each is not self._metallb):
             await self._clock.sleep(LOOK_S)
-        for resource in (POOLS, GROUPS, PEERS, ROUTES):  # looked at before all was known, nothing could be said of them
+        for resource in (POOLS, GROUPS, PEERS, ROUTES):  # items queued before the informers synced were skipped
             for _, name in self._objects[resource].objects:
-                self._mirror.look((POOLS.kind if resource is ROUTES else resource.kind, name), 0.0)
-        judged_s, metallb = float("-inf"), self._metallb
-        able: tuple[bool, ...] = ()
+                self._queue.look((POOLS.kind if resource is ROUTES else resource.kind, name), 0.0)
+        evaluated_s, metallb = float("-inf"), self._metallb
+        available: tuple[bool, ...] = ()
         while True:
-            before, able = able, (metallb.known, not self._without_metallb()[0], self._services.followed.known)
-            if able != before:
+            before, available = (
+                available,
+                (metallb.known, not self._without_metallb()[0], self._services.followed.known),
+            )
+            if available != before:
                 self._wake.set()
-                for name in self._known.pools:
-                    self._mirror.look((POOLS.kind, name))
+                for name in self._cache.pools:
+                    self._queue.look((POOLS.kind, name))
             accepted = False
             for place in self._controller.touched():
-                if (subject := _concerned(place)) is not None:
-                    self._mirror.look(subject)
-                self._tenancy.saw(place)
+                if (subject := _affected_object(place)) is not None:
+                    self._queue.look(subject)
+                self._egress.saw(place)
                 if isinstance(place, AgentPlace):
-                    self._restate()  # a gateway without a Node counts as long as its agent is there
+                    self._invalidate_intent()  # a gateway without a Node is kept while its agent is registered
                 accepted |= isinstance(place, SpecPlace)
+            if self._lifecycle.tick(self._cache.groups().values(), self._clock.now(), not self._nodes.trouble):
+                self._wake.set()
             if accepted:
-                self._judge()
-            if self._clock.now() - judged_s >= GATEWAYS_S:
-                judged_s = self._clock.now()
-                self._look_at_gateways()
+                self._update_problems()
+            if self._clock.now() - evaluated_s >= GATEWAYS_S:
+                evaluated_s = self._clock.now()
+                self._update_gateways()
             await self._clock.sleep(LOOK_S)
 
-    def _look_at_gateways(self) -> None:
-        """Judge them all, and look at those of which something else is to be said than before."""
-        self._views = objects.views(self._known, self._controller.leader.seen_s())
-        groups = self._known.groups().values()
-        said = {name: objects.peer(self._known, g, self._views[name]) for g in groups for name in g.gateways}
-        for name in said.keys() | self._peers.keys():
-            if said.get(name) != self._peers.get(name):
-                self._mirror.look((PEERS.kind, name))
+    def _update_gateways(self) -> None:
+        """Recompute each gateway's health, and queue updates for the TunnelPeers and EdgeGateways that it changes."""
+        self._views = status.views(self._cache, self._controller.leader.seen_s())
+        groups = self._cache.groups().values()
+        peers = {name: status.peer(self._cache, g, self._views[name]) for g in groups for name in g.gateways}
+        for name in peers.keys() | self._peers.keys():
+            if peers.get(name) != self._peers.get(name):
+                self._queue.look((PEERS.kind, name))
                 for group in groups:
                     if name in group.gateways:
-                        self._mirror.look((GROUPS.kind, group.name))
-        self._peers = said
+                        self._queue.look((GROUPS.kind, group.name))
+        self._peers = peers
 
-    def _plan(self, subject: Subject) -> Iterable[plan.Write]:
-        """The calls that an object needs now."""
+    def _status_writes(self, subject: Subject) -> Iterable[patches.Write]:
+        return self._address_pools.other_writes(subject) if subject[0] == POOLS.kind else self._plan(subject)
+
+    def _plan(self, subject: Subject) -> Iterable[patches.Write]:
+        """Return the API writes that bring the queued Kubernetes object in line with the state in etcd."""
         kind, name = subject
         if not all(each.known for each in self._objects.values() if each is not self._metallb):
             return ()
         if kind == POOLS.kind:
             self._services.look_at(name)
-        if kind in tenancy.KINDS:
-            return self._tenancy.plan(subject, self._problems, iso(self._controller.wall_ms()) or "")
+        if kind in egress_controller.KINDS:
+            return self._egress.plan(subject, self._problems, iso(self._controller.wall_ms()) or "")
         metallb = self._metallb
         pools, groups, peers, routes = (self._objects[each] for each in (POOLS, GROUPS, PEERS, ROUTES))
-        present = plan.Present(metallb.resource, self._without_metallb(), pools, groups, peers, routes, metallb)
+        present = patches.Present(metallb.resource, self._without_metallb(), pools, groups, peers, routes, metallb)
         now = iso(self._controller.wall_ms()) or ""
-        look = {POOLS.kind: plan.for_pool, GROUPS.kind: plan.for_group, PEERS.kind: plan.for_peer}[kind]
-        beside = plan.Beside(now, self._problems, self.used(), self._views)
+        planner = {POOLS.kind: patches.for_pool, GROUPS.kind: patches.for_group, PEERS.kind: patches.for_peer}[kind]
+        context = patches.Beside(now, self._problems, self.used(), self._views)
         if kind == POOLS.kind:
             theirs = {each.resource.kind: each.objects.values() for each in self._advertisements}
             announced = advertisements.taking(name, theirs)
-            beside = replace(beside, released=self._services.memory.told(name), announced=announced)
-        return look(name, self._known, present, beside)
+            released, error = self._services.memory.told(name), self._address_pools.errors().get(name, "")
+            context = replace(context, released=released, announced=announced, metallb_error=error)
+        elif self._clock.now() < self._old_peer_crd_until_s:
+            context = replace(context, handshake_times=False)
+        return planner(name, self._cache, present, context)
 
 
-def _stated(found: Object) -> tuple[object, ...]:
-    """What of an object matters to the intent."""
+def _intent_fields(found: Object) -> tuple[object, ...]:
+    """Return the fields of an EIPPool or EdgeGateway whose change requires rebuilding the desired configuration."""
     return found.spec, found.metadata.finalizers, found.metadata.deletion_timestamp, found.metadata.uid
 
 
@@ -392,8 +428,8 @@ def _name(before: Object | None, now: Object | None) -> str:
     return (now or before or Object()).metadata.name
 
 
-def _concerned(place: Place) -> Subject | None:
-    """Of which object something else may be to be said."""
+def _affected_object(place: Place) -> Subject | None:
+    """Return the (kind, name) of the Kubernetes object whose status depends on the parsed etcd key `place`, or None."""
     match place:
         case MachinePlace("pool", name) | SpecPlace("EIPPool", name) | ObservedPlace(_, _, "pool", name):
             return POOLS.kind, name

@@ -1,11 +1,11 @@
-"""CustomResourceDefinitions, made from the models of our objects (`orchestrator.intent`).
+"""Generates the CustomResourceDefinitions from the pydantic models in `orchestrator.intent`.
 
-A schema of Kubernetes knows less than one of pydantic: references and unions are resolved here. What it would refuse
-in its own words (ranges, words of a list, empty lists) becomes a rule in CEL, since only a rule can answer in ours.
-What stays in Kubernetes' words: a missing field, a wrong type, a text or list that is too long, an entry given twice,
-and a field that nobody knows.
+Kubernetes needs structural schemas, so references and unions are resolved. Ranges, enums and minimum sizes become CEL
+rules, because only those can have custom error messages. Kubernetes' own messages remain for missing or unknown fields,
+wrong types, excessive lengths and duplicate entries.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -33,17 +33,21 @@ from orchestrator.intent.pools import EIPPoolSpec
 Json = dict[str, Any]
 
 KEPT = ("type", "format", "maxLength", "maxItems", "maxProperties")
-"""What both kinds of schema say alike. No default: an API server would write it into every object, and orchestrators of
-the version before, who do not know a new field, would refuse them all."""
+"""Schema keywords that are copied unchanged.
+
+`default` is omitted: the API server would write it into every object, and orchestrators of the previous version would
+reject them all for an unknown field.
+"""
 LONGEST_TEXT, LONGEST_LIST, LARGEST_MAP = 253, 64, 64
-"""Bounds where a model has none: an API server reckons with the worst case, and refuses rules that may cost much."""
+"""Default size limits. The API server rejects CEL rules whose worst-case cost is too high."""
 
 
 @dataclass(frozen=True)
 class Kind:
-    """One of our kinds: its models, its names, and what `kubectl get` shows of it.
+    """A custom resource kind: its names, models and `kubectl get` columns.
 
-    `columns` are (name, path, type); those in `wide` only with `-o wide`. `selectable`: what `--field-selector` takes.
+    `columns` are (name, path, type); those in `wide` appear only with `-o wide`. `selectable` lists the fields for
+    `--field-selector`.
     """
 
     name: str
@@ -63,7 +67,7 @@ READY = ("Ready", ".status.conditions[?(@.type=='Ready')].status", "string")
 REASON = ("Reason", ".status.conditions[?(@.type=='Ready')].reason", "string")
 AGE = ("Age", ".metadata.creationTimestamp", "date")
 NAMED = {"rule": f"self.metadata.name.matches({cel_text(DNS_LABEL)})", "message": f"metadata.name: {NAME_RULE}"}
-FIXED = {"rule": "self.spec == oldSelf.spec", "message": "bgplb writes this object by itself"}
+FIXED = {"rule": "self.spec == oldSelf.spec", "message": "this object is managed by bgplb"}
 
 KINDS = (
     Kind(
@@ -130,6 +134,7 @@ KINDS = (
         (
             ("VPC", ".spec.vpcRef", "string"),
             ("Attachment", ".spec.vpcAttachmentRef", "string"),
+            ("State", ".status.state", "string"),
             ("Gateway", ".status.servingGatewayNode", "string"),
             READY,
             AGE,
@@ -154,7 +159,11 @@ KINDS = (
             AGE,
         ),
         (".spec.gatewayRef", ".spec.nodeName"),
-        (REASON, ("PublicKey", ".status.publicKey", "string")),
+        (
+            REASON,
+            ("LastHandshake", ".status.edges[*].lastHandshakeTime", "string"),
+            ("PublicKey", ".status.publicKey", "string"),
+        ),
         (FIXED,),
     ),
     Kind(
@@ -180,14 +189,14 @@ KINDS = (
 
 
 def structural(schema: Json, defs: Mapping[str, Json]) -> Json:
-    """One level of a schema of pydantic as Kubernetes takes it, and all below."""
+    """Recursively convert a pydantic JSON schema to a Kubernetes structural schema."""
     if "$ref" in schema:
-        around = {key: value for key, value in schema.items() if key != "$ref"}
-        return structural({**defs[schema["$ref"].removeprefix("#/$defs/")], **around}, defs)
-    if "anyOf" in schema:  # X | None: absent
-        around = {key: value for key, value in schema.items() if key != "anyOf"}
+        siblings = {key: value for key, value in schema.items() if key != "$ref"}
+        return structural({**defs[schema["$ref"].removeprefix("#/$defs/")], **siblings}, defs)
+    if "anyOf" in schema:  # X | None becomes an optional X
+        siblings = {key: value for key, value in schema.items() if key != "anyOf"}
         (only,) = (each for each in schema["anyOf"] if each != {"type": "null"})
-        return structural({**only, **around}, defs)
+        return structural({**only, **siblings}, defs)
     found: Json = {"description": _description(schema)} if _description(schema) else {}
     found |= {key: schema[key] for key in KEPT if key in schema}
     found |= {key: value for key, value in schema.items() if key.startswith("x-kubernetes-") and key != RULES}
@@ -201,8 +210,18 @@ def structural(schema: Json, defs: Mapping[str, Json]) -> Json:
             found.setdefault("maxLength", LONGEST_TEXT)
         case "integer":
             found["format"] = "int64"
-    rules = [*_rules(schema), *schema.get(RULES, ())]
+    rules = [*_rules(schema), *map(_portable, schema.get(RULES, ()))]
     return found | ({RULES: rules} if rules else {})
+
+
+def _portable(rule: Json) -> Json:
+    """Replace `containsCIDR` calls in a CEL rule with an equivalent test that also works on Kubernetes 1.32.
+
+    In that version, `containsCIDR` is true only for prefixes with the same first address.
+    """
+    call = r"(cidr\([^()]+\))\.containsCIDR\(([^()]+)\)"
+    expanded = r"(\1.containsIP(cidr(\2).ip()) && \1.prefixLength() <= cidr(\2).prefixLength())"
+    return rule | {key: re.sub(call, expanded, rule[key]) for key in ("rule", "messageExpression") if key in rule}
 
 
 def _object(schema: Json, found: Json, defs: Mapping[str, Json]) -> None:
@@ -216,24 +235,24 @@ def _object(schema: Json, found: Json, defs: Mapping[str, Json]) -> None:
 
 
 def _rules(schema: Json) -> Iterator[Json]:
-    """Checks of the schema that are to answer in our words."""
-    said = schema.get("allowed", "")
+    """Yield CEL validation rules, with custom error messages, for a JSON schema's enum, range and minimum size."""
+    allowed = schema.get("allowed", "")
     if "enum" in schema:
-        words = schema["enum"]
-        yield {"rule": f"self in [{', '.join(map(cel_text, words))}]", "message": said or " or ".join(words)}
+        choices = schema["enum"]
+        yield {"rule": f"self in [{', '.join(map(cel_text, choices))}]", "message": allowed or " or ".join(choices)}
     if "minimum" in schema:
-        yield {"rule": f"self >= {schema['minimum']} && self <= {schema['maximum']}", "message": said}
+        yield {"rule": f"self >= {schema['minimum']} && self <= {schema['maximum']}", "message": allowed}
     if least := schema.get("minItems", schema.get("minProperties")):
-        yield {"rule": f"size(self) >= {least}", "message": said}
+        yield {"rule": f"size(self) >= {least}", "message": allowed}
 
 
 def _description(schema: Json) -> str:
-    """What `kubectl explain` prints: what it means, what is allowed, and what holds without it."""
+    """A field's text for `kubectl explain`: its meaning, allowed values and default."""
     text = " ".join(schema.get("description", "").split()).rstrip(".")
-    said = f"Allowed: {schema['allowed']}" if "allowed" in schema else ""
+    allowed = f"Allowed: {schema['allowed']}" if "allowed" in schema else ""
     default = schema.get("default")
-    without = "" if default in (None, "") or isinstance(default, dict | list) else f"Default: {_plain(default)}"
-    return "".join(f"{part}. " for part in (text, said, without) if part).strip()
+    default_text = "" if default in (None, "") or isinstance(default, dict | list) else f"Default: {_plain(default)}"
+    return "".join(f"{part}. " for part in (text, allowed, default_text) if part).strip()
 
 
 def _plain(value: bool | int | str) -> str:
@@ -241,13 +260,13 @@ def _plain(value: bool | int | str) -> str:
 
 
 def model_schema(model: type[BaseModel]) -> Json:
-    """The schema of a whole model."""
+    """The Kubernetes structural schema of a pydantic model."""
     schema = model.model_json_schema(by_alias=True)
     return structural({key: value for key, value in schema.items() if key != "$defs"}, schema.get("$defs", {}))
 
 
 def definition(kind: Kind, group: str = GROUP) -> Json:
-    """The CustomResourceDefinition of one kind."""
+    """Build the CustomResourceDefinition manifest for `kind` in the API group `group`."""
     columns: list[Json] = [{"name": name, "type": form, "jsonPath": path} for name, path, form in kind.columns]
     columns += [{"name": name, "type": form, "jsonPath": path, "priority": 1} for name, path, form in kind.wide]
     schema = {
@@ -295,15 +314,15 @@ def definition(kind: Kind, group: str = GROUP) -> Json:
 
 
 class Plain(yaml.SafeDumper):
-    """YAML as people write it: no anchors."""
+    """A YAML dumper that emits no anchors or aliases."""
 
     def ignore_aliases(self, data: Any) -> bool:
-        """Whether a value that comes twice is written twice."""
+        """Return True, so that PyYAML writes repeated values in full instead of as aliases."""
         return True
 
 
 def files(group: str = GROUP) -> dict[str, str]:
-    """The definitions as YAML, by the names of their files."""
+    """Return the YAML text of each of bgplb's CustomResourceDefinitions, by file name."""
     return {
         f"{kind.plural}.yaml": "# Generated from the models (`make crds`); do not edit.\n"
         + yaml.dump(definition(kind, group), Dumper=Plain, sort_keys=False, width=120, allow_unicode=True)

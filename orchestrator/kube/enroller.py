@@ -1,6 +1,7 @@
-"""The enroller: gives nodes that may be gateways their certificates, and etcd's users to go with them.
+"""The enroller: issues etcd client certificates to gateway nodes and creates their etcd users.
 
-It alone has the authority's key and etcd's root. No failover waits for it: certificates are good for months.
+Only the enroller holds the CA key and etcd's root credentials. Certificates last for months, so failover does not
+depend on it.
 """
 
 import asyncio
@@ -14,17 +15,20 @@ from msgspec.json import Decoder
 
 from fsm.ports import Clock
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.follow import Followed
 from orchestrator.kube.identity import REQUESTS, SIGNER, Authority, Request, Unfit, judged
-from orchestrator.kube.shapes import PEERS, Json, Object
+from orchestrator.kube.informer import Followed
+from orchestrator.kube.resources import PEERS, Json, Object
 from orchestrator.store.port import StoreError
 
 AGAIN_S = 5.0
-"""Pause after the API server or etcd did not do what was asked."""
+"""The retry delay after an error from the API server or etcd."""
 
 
 class Enroller:
-    """Follows requests and TunnelPeers: each gateway that an EdgeGateway chooses has one of these."""
+    """Issues etcd client certificates by signing the CertificateSigningRequests of gateway nodes.
+
+    A node counts as a gateway if it has a TunnelPeer object, which shows that an EdgeGateway selects it.
+    """
 
     def __init__(
         self,
@@ -35,63 +39,63 @@ class Enroller:
         today: Callable[[], datetime],
         namespace: str,
     ) -> None:
-        """`admit` makes the user of a node in etcd; `namespace` is that of the pods that ask."""
-        self._api, self._clock, self._authority = api, clock, authority
+        """Set up the enroller. `admit` creates a node's etcd user; `namespace` is where the node agents' pods run."""
+        self._api, self._clock, self._ca = api, clock, authority
         self._admit, self._today, self._namespace = admit, today, namespace
-        self._news = asyncio.Event()
-        selector = f"spec.signerName={SIGNER}"
+        self._wake = asyncio.Event()
+        selector = f"spec.signerName={api.in_group(SIGNER)}"
         self._requests = Followed(api, REQUESTS, Decoder(Request).decode, clock, self._changed, selector=selector)
         self._peers = Followed(api, PEERS, Decoder(Object).decode, clock, self._changed)
         self._log = structlog.get_logger()
 
     def _changed(self, _before: object, _now: object) -> None:
-        self._news.set()
+        self._wake.set()
 
     async def run(self) -> Never:
-        """Serve for ever."""
+        """Process certificate requests until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._requests.run())
             tasks.create_task(self._peers.run())
             while True:
-                await self._news.wait()
-                self._news.clear()
-                for request in list(self._open()):
+                await self._wake.wait()
+                self._wake.clear()
+                for request in list(self._pending()):
                     try:
-                        await self._answer(request)
+                        await self._process(request)
                     except (ApiError, StoreError) as error:
-                        self._log.warning("not enrolled yet", request=request.metadata.name, error=str(error))
-                        self._news.set()
-                if self._news.is_set():
+                        self._log.warning("enrolment failed; retrying", request=request.metadata.name, error=str(error))
+                        self._wake.set()
+                if self._wake.is_set():
                     await self._clock.sleep(AGAIN_S)
 
-    def _open(self) -> Iterator[Request]:
-        """Those that nobody has answered."""
+    def _pending(self) -> Iterator[Request]:
+        """Yield the CertificateSigningRequests that have no certificate yet and are neither denied nor failed."""
         for request in self._requests.objects.values():
             if not (request.status.certificate or request.is_said("Denied") or request.is_said("Failed")):
                 yield request
 
-    async def _answer(self, request: Request) -> None:
+    async def _process(self, request: Request) -> None:
         name = request.metadata.name
         try:
-            node, asked = judged(request, self._namespace)
+            node, csr = judged(request, self._namespace)
         except Unfit as why:
             self._log.warning("denied", request=name, why=str(why))
             if not request.is_said("Approved"):
-                await self._say(name, "Denied", "Unfit", str(why))
+                await self._set_condition(name, "Denied", "Unfit", str(why))
             return
         if all(peer.spec.get("nodeName") != node for peer in self._peers.objects.values()):
-            return  # until an EdgeGateway chooses the node
+            return  # leave it pending until an EdgeGateway selects the node
         await self._admit(node)
         if not request.is_said("Approved"):
-            await self._say(name, "Approved", "NodeProven", f"its token is from node {node}")
-        certificate = base64.b64encode(self._authority.sign(asked, self._today())).decode()
+            await self._set_condition(name, "Approved", "NodeProven", f"its token is from node {node}")
+        certificate = base64.b64encode(self._ca.sign(csr, self._today())).decode()
         await self._patch(f"{name}/status", {"certificate": certificate})
         self._log.info("enrolled", node=node, request=name)
 
-    async def _say(self, name: str, kind: str, reason: str, message: str) -> None:
+    async def _set_condition(self, name: str, kind: str, reason: str, message: str) -> None:
         condition = {"type": kind, "status": "True", "reason": reason, "message": message}
         await self._patch(f"{name}/approval", {"conditions": [condition]})
 
-    async def _patch(self, place: str, status: Json) -> None:
-        path, content = f"{REQUESTS.path}/{place}", "application/merge-patch+json"
+    async def _patch(self, subpath: str, status: Json) -> None:
+        path, content = f"{REQUESTS.path}/{subpath}", "application/merge-patch+json"
         self._requests.learn(await self._api.call("PATCH", path, body={"status": status}, content=content))

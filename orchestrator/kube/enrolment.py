@@ -1,4 +1,4 @@
-"""A node's side of its identity: a key that never leaves it, and a certificate that is renewed in time."""
+"""Obtains and renews a node's etcd client certificate. The private key never leaves the node."""
 
 import base64
 from collections.abc import Callable
@@ -32,7 +32,7 @@ END = b"-----END CERTIFICATE-----\n"
 
 
 class Enrolment:
-    """The files etcd.key, etcd.pem and ca.pem in a folder, which an agent's configuration names."""
+    """Maintains etcd.key, etcd.pem and ca.pem in the directory from which the node agent reads them."""
 
     def __init__(self, api: Api, clock: Clock, node: str, folder: Path, today: Callable[[], datetime]) -> None:
         self._api, self._clock, self._node, self._today = api, clock, node, today
@@ -40,7 +40,7 @@ class Enrolment:
         self._log = structlog.get_logger()
 
     async def run(self) -> Never:
-        """Have a certificate, for ever."""
+        """Request a certificate whenever it is missing or due for renewal, until cancelled."""
         while True:
             wait_s = ASK_EVERY_S
             while self._is_due():
@@ -56,30 +56,30 @@ class Enrolment:
         return is_due(state_file.read(self._certificate) or b"", state_file.read(self._key) or b"", self._today())
 
     async def _renew(self) -> None:
-        """Ask, wait for the answer, and put it in its place. Raises ApiError, and Unfit when it is denied."""
+        """Submit a CSR, wait for the certificate and save it. Raises ApiError, or Unfit if the request is denied."""
         key = state_file.read(self._key)
         if key is None:
             key = new_key()
             state_file.write(self._key, key)
         spec = {
-            "signerName": SIGNER,
+            "signerName": self._api.in_group(SIGNER),
             "request": base64.b64encode(asked_by(self._node, key)).decode(),
             "usages": USAGES,
             "expirationSeconds": int(LIFETIME.total_seconds()),
         }
         kind = {"apiVersion": REQUESTS.api_version, "kind": REQUESTS.kind}
-        asked = {**kind, "metadata": {"generateName": f"{USER}{self._node}-"}, "spec": spec}
-        found = self._read(await self._api.call("POST", REQUESTS.path, body=asked))
-        self._log.info("asked for a certificate", request=found.metadata.name)
+        body = {**kind, "metadata": {"generateName": f"{USER}{self._node}-"}, "spec": spec}
+        found = self._read(await self._api.call("POST", REQUESTS.path, body=body))
+        self._log.info("certificate requested", request=found.metadata.name)
         while not found.status.certificate:
             if found.is_said("Denied") or found.is_said("Failed"):
                 raise Unfit("; ".join(each.message for each in found.status.conditions))
             await self._clock.sleep(ASK_EVERY_S)
             found = self._read(await self._api.call("GET", f"{REQUESTS.path}/{found.metadata.name}"))
-        own, end, authority = found.status.certificate.partition(END)
-        state_file.write(self._ca, authority)
+        own, end, ca = found.status.certificate.partition(END)
+        state_file.write(self._ca, ca)
         state_file.write(self._certificate, own + end)
-        self._log.info("certificate in place", file=str(self._certificate))
+        self._log.info("certificate installed", file=str(self._certificate))
 
     @staticmethod
     def _read(data: bytes) -> Request:

@@ -1,7 +1,7 @@
-"""Who a node is to etcd: a certificate that it asks for with a key of its own, and that its API server vouches for.
+"""Creates, validates and signs the certificate requests that identify nodes to etcd.
 
-A pod's token names the node that the pod runs on, and the API server writes that name into each request for a
-certificate that comes with the token. So nobody can ask in another node's name (docs/decisions/0042).
+A pod's token names the node it runs on, and the API server copies that name into every CSR made with the token. A node
+therefore cannot request another node's certificate (docs/decisions/0042).
 """
 
 from collections.abc import Mapping
@@ -16,33 +16,33 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from orchestrator.intent.manifests import GROUP
-from orchestrator.kube.shapes import Head, Resource
+from orchestrator.kube.resources import Head, Resource
 
 REQUESTS = Resource("certificates.k8s.io/v1", "CertificateSigningRequest", "certificatesigningrequests")
 SIGNER = f"{GROUP}/node-agent"
 ACCOUNT = "bgplb-node"
-"""ServiceAccount of the pods that ask."""
+"""The ServiceAccount of the pods that request certificates."""
 NODE_CLAIM = "authentication.kubernetes.io/node-name"
 USAGES = ("client auth", "digital signature")
 USER = "bgplb-node-"
-"""Beginning of an agent's name in etcd."""
+"""The prefix of a node agent's etcd user name."""
 LIFETIME = timedelta(days=90)
 CLOCKS_DIFFER = timedelta(minutes=5)
 
 
 class Unfit(Exception):
-    """A request that nobody should sign; the text says why."""
+    """A certificate request or key is invalid, or the request was denied."""
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """Condition of a request: approved, denied or failed."""
+    """A CSR condition: Approved, Denied or Failed."""
 
     type: str = ""
     message: str = ""
 
 
 class RequestSpec(msgspec.Struct, frozen=True, rename="camel"):
-    """What a node asks for, and what the API server adds of who asks."""
+    """A CSR's spec: the node's request, and the requester's identity as added by the API server."""
 
     request: bytes = b""
     signer_name: str = ""
@@ -52,7 +52,7 @@ class RequestSpec(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class RequestStatus(msgspec.Struct, frozen=True):
-    """What became of it."""
+    """A CSR's status: its conditions and the issued certificate."""
 
     certificate: bytes = b""
     conditions: tuple[Verdict, ...] = ()
@@ -66,12 +66,12 @@ class Request(msgspec.Struct, frozen=True):
     status: RequestStatus = RequestStatus()
 
     def is_said(self, kind: str) -> bool:
-        """Whether it has the condition `Approved`, `Denied` or `Failed`."""
+        """Whether the request has a condition of this type: `Approved`, `Denied` or `Failed`."""
         return any(each.type == kind for each in self.status.conditions)
 
 
 def new_key() -> bytes:
-    """A private key, in PEM."""
+    """Generate a P-256 private key in PEM format."""
     return ec.generate_private_key(ec.SECP256R1()).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
@@ -81,19 +81,19 @@ def _private(key: bytes) -> ec.EllipticCurvePrivateKey:
     except (ValueError, TypeError, UnsupportedAlgorithm):
         found = None
     if not isinstance(found, ec.EllipticCurvePrivateKey):
-        raise Unfit("etcd.key: a private key in PEM as this command makes one; move the file away to get another")
+        raise Unfit("etcd.key: not an EC private key in PEM format; move the file away to generate a new one")
     return found
 
 
 def asked_by(node: str, key: bytes) -> bytes:
-    """The request of a node, in PEM, signed with its key. Raises Unfit for a file that holds no such key."""
+    """Build the node's CSR in PEM format. Raises Unfit if `key` is not an EC private key."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, USER + node)])
-    asked = x509.CertificateSigningRequestBuilder().subject_name(name).sign(_private(key), hashes.SHA256())
-    return asked.public_bytes(Encoding.PEM)
+    csr = x509.CertificateSigningRequestBuilder().subject_name(name).sign(_private(key), hashes.SHA256())
+    return csr.public_bytes(Encoding.PEM)
 
 
 def is_due(certificate: bytes, key: bytes, now: datetime) -> bool:
-    """Whether a node should ask: it has no certificate for its key, or half of its life is over."""
+    """Whether the certificate needs renewal: it is unreadable, does not match the key, or is past half its lifetime."""
     try:
         found = x509.load_pem_x509_certificate(certificate)
         is_ours = found.public_key() == _private(key).public_key()
@@ -104,45 +104,48 @@ def is_due(certificate: bytes, key: bytes, now: datetime) -> bool:
 
 
 def judged(request: Request, namespace: str) -> tuple[str, x509.CertificateSigningRequest]:
-    """The node that asks, and what it asks for. Raises Unfit unless it may be given just that."""
+    """Validate a node's CertificateSigningRequest; return the node name and parsed CSR. Raises Unfit if invalid."""
     spec = request.spec
     account = f"system:serviceaccount:{namespace}:{ACCOUNT}"
     if spec.username != account:
-        raise Unfit(f"asked by {account}, unlike {spec.username}")
+        raise Unfit(f"the requester must be {account}, not {spec.username}")
     nodes = spec.extra.get(NODE_CLAIM, ())
     if len(nodes) != 1:
-        raise Unfit("asked with a token that is bound to a pod on a node")
+        raise Unfit("the requester's token must be bound to a pod on a node")
     if set(spec.usages) != set(USAGES):
-        raise Unfit(f"spec.usages: {', '.join(USAGES)}")
+        raise Unfit(f"spec.usages: must be {', '.join(USAGES)}")
     try:
-        asked = x509.load_pem_x509_csr(spec.request)
-        whole, key, extensions = asked.is_signature_valid, asked.public_key(), len(asked.extensions)
+        csr = x509.load_pem_x509_csr(spec.request)
+        signed, key, extensions = csr.is_signature_valid, csr.public_key(), len(csr.extensions)
     except (ValueError, UnsupportedAlgorithm, x509.DuplicateExtension, x509.InvalidVersion):
-        raise Unfit("spec.request: a request in PEM") from None
-    if not whole:
-        raise Unfit("spec.request: a request that is signed with its own key")
+        raise Unfit("spec.request: must be a request in PEM format") from None
+    if not signed:
+        raise Unfit("spec.request: must be signed with its own key")
     if extensions or not isinstance(key, ec.EllipticCurvePublicKey) or key.curve.name != "secp256r1":
-        raise Unfit("spec.request: a key for the curve P-256, and no extensions")
-    if asked.subject != x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, USER + nodes[0])]):
-        raise Unfit(f"spec.request: the subject CN={USER}{nodes[0]}, since its token is from node {nodes[0]}")
-    return nodes[0], asked
+        raise Unfit("spec.request: must have a P-256 key and no extensions")
+    if csr.subject != x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, USER + nodes[0])]):
+        raise Unfit(f"spec.request: the subject must be CN={USER}{nodes[0]}, since its token is from node {nodes[0]}")
+    return nodes[0], csr
 
 
 class Authority:
-    """Our own, which etcd trusts; the cluster's would make each of its users one of etcd's. Raises ValueError."""
+    """The CA that etcd trusts. Raises ValueError for an invalid certificate or key.
+
+    It is separate from the cluster's CA, which would let every Kubernetes user authenticate to etcd.
+    """
 
     def __init__(self, certificate: bytes, key: bytes) -> None:
         self._certificate = x509.load_pem_x509_certificate(certificate)
         private = load_pem_private_key(key, None)
         if not isinstance(private, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
-            raise ValueError("the authority's key: one for an elliptic curve, or RSA")
+            raise ValueError("the CA key must be an EC or RSA key")
         if private.public_key() != self._certificate.public_key():
-            raise ValueError("the authority's key: the one of its certificate")
+            raise ValueError("the CA key does not match the CA certificate")
         self._key = private
 
     def sign(self, asked: x509.CertificateSigningRequest, now: datetime) -> bytes:
-        """A certificate for a client of etcd, and below it our own one, by which it knows etcd; in PEM."""
-        made = (
+        """Issue an etcd client certificate; returns it in PEM, followed by the CA certificate for verifying etcd."""
+        certificate = (
             x509.CertificateBuilder()
             .subject_name(asked.subject)
             .issuer_name(self._certificate.subject)
@@ -154,4 +157,4 @@ class Authority:
             .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        return made.public_bytes(Encoding.PEM) + self._certificate.public_bytes(Encoding.PEM)
+        return certificate.public_bytes(Encoding.PEM) + self._certificate.public_bytes(Encoding.PEM)

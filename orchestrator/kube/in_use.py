@@ -1,4 +1,4 @@
-"""Addresses that Services have, counted where they were given."""
+"""Tracks the addresses assigned to Services."""
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
@@ -8,14 +8,14 @@ from fsm.overlap import Span, span
 
 
 class AddressesInUse:
-    """Every address that a Service has, in order, each with the Services that have it."""
+    """A sorted index of assigned addresses and the Services that use each."""
 
     def __init__(self) -> None:
         self._holders: dict[str, dict[str, None]] = {}
         self._order: list[tuple[int, int]] = []
 
     def change(self, who: str, before: frozenset[str], now: frozenset[str]) -> None:
-        """A Service, NAMESPACE/NAME, has other addresses than before."""
+        """Record that the addresses of the Service `who` (NAMESPACE/NAME) changed from `before` to `now`."""
         for address in now - before:
             if address not in self._holders:
                 insort(self._order, _number(address))
@@ -28,21 +28,21 @@ class AddressesInUse:
 
     def count(self, within: Span) -> int:
         """How many addresses of a range are in use; one that several Services share counts once."""
-        begin, end = self._places(within)
+        begin, end = self._index_range(within)
         return end - begin
 
     def numbers(self, within: Span) -> list[int]:
-        """Those addresses, in order."""
-        begin, end = self._places(within)
+        """The addresses in use within a range, as sorted integers."""
+        begin, end = self._index_range(within)
         return [number for _, number in self._order[begin:end]]
 
     def holders(self, within: Span) -> Iterator[tuple[str, tuple[str, ...]]]:
-        """Each address of a range that is in use, in order, with the Services that have it."""
+        """Yield each assigned address in the range `within`, in order, with the Services that use it."""
         for number in self.numbers(within):
             address = text(within[0], number)
             yield address, tuple(self._holders[address])
 
-    def _places(self, within: Span) -> tuple[int, int]:
+    def _index_range(self, within: Span) -> tuple[int, int]:
         version, first, last = within
         return bisect_left(self._order, (version, first)), bisect_right(self._order, (version, last))
 
@@ -52,7 +52,7 @@ class AddressesInUse:
 
 
 def text(version: int, number: int) -> str:
-    """An address as everybody writes it."""
+    """Format an integer as an IP address in canonical form."""
     return str(ip_address(number.to_bytes(4 if version == 4 else 16)))
 
 

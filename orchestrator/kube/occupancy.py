@@ -1,16 +1,16 @@
-"""Who has which address of a pool, and how many are left: the answer to `bgplb pool addresses`."""
+"""Builds the address usage report for `bgplb pool addresses`."""
 
 from collections.abc import Iterator
 
 from fsm.overlap import span
 from fsm.records import PoolSpec
+from orchestrator.kube.address_ranges import left, room
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.room import left, room
-from orchestrator.kube.shapes import Json
+from orchestrator.kube.resources import Json
 
 
 def occupancy(pool: PoolSpec, used: AddressesInUse) -> Json:
-    """The pool as a whole, by IP version, and each address that somebody has, or that is kept for somebody."""
+    """Report a pool's capacity and free count per IP version, and the Services of each used or reserved address."""
     versions = sorted({span(prefix)[0] for prefix in pool.addresses})
     return {
         "pool": pool.name,
@@ -24,9 +24,9 @@ def occupancy(pool: PoolSpec, used: AddressesInUse) -> Json:
 
 
 def _entries(pool: PoolSpec, used: AddressesInUse) -> Iterator[tuple[tuple[int, int, int], Json]]:
-    kept = {each.address: f"{each.namespace}/{each.name}" for each in pool.reservations}
+    reserved = {each.address: f"{each.namespace}/{each.name}" for each in pool.reservations}
     for prefix in pool.addresses:
         for address, services in used.holders(span(prefix)):
-            yield span(address), {"address": address, "services": list(services), "reserved": kept.pop(address, "")}
-    for address, who in kept.items():
-        yield span(address), {"address": address, "services": [], "reserved": who}
+            yield span(address), {"address": address, "services": list(services), "reserved": reserved.pop(address, "")}
+    for address, service in reserved.items():
+        yield span(address), {"address": address, "services": [], "reserved": service}

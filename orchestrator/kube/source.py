@@ -1,4 +1,7 @@
-"""What is wanted, from the objects of the API: each is taken or refused by itself, and only a deletion deletes."""
+"""Builds the desired configuration (intent) from custom resources.
+
+Each object is accepted or rejected separately. Accepted configuration is removed only when its object is deleted.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -6,31 +9,31 @@ from dataclasses import dataclass, field, replace
 from fsm.overlap import meet, span
 from fsm.records import PoolSpec
 from orchestrator.config.problems import Problem, quoted
-from orchestrator.intent.reading import Before, Intent, read_objects
+from orchestrator.intent.loader import Before, Intent, read_objects
 from orchestrator.intent.rules import Named
+from orchestrator.kube.address_ranges import shrunk
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.room import shrunk
-from orchestrator.kube.shapes import GROUPS, POLICIES, POOLS, WAYS_OUT, Json, Node, Object, Resource
+from orchestrator.kube.resources import GROUPS, POLICIES, POOLS, WAYS_OUT, Json, Node, Object, Resource
 
 FINALIZER = "networking.example.net/bgplb"
-"""Keeps an object until nothing is left of it in etcd and at the edges."""
+"""Blocks an object's deletion until it has been removed from etcd and the edges."""
 WITHOUT_FINALIZER = frozenset({WAYS_OUT.kind, POLICIES.kind})
-"""Kinds of which nothing has to be taken down before: that such an object is not there is what ends it."""
+"""Kinds that need no teardown before deletion. Such an object counts as deleted when it is absent."""
 
 
 def key_of(found: Object) -> str:
-    """The name by which etcd has it: before that of an object in a namespace comes this one, and a dot."""
+    """The object's name in etcd: NAMESPACE.NAME, or NAME if it is cluster-scoped."""
     metadata = found.metadata
     return f"{metadata.namespace}.{metadata.name}" if metadata.namespace else metadata.name
 
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """What etcd holds already, as far as it matters here."""
+    """The names of the custom resources whose specs the leader has stored in etcd, and their registered gateways."""
 
     names: Collection[Named] = ()
     gateways: Mapping[str, Collection[str]] = field(default_factory=dict)
-    """By EdgeGateway those of its gateways whose agents are there."""
+    """For each EdgeGateway, the gateways whose agents are registered."""
 
 
 def state_intent(
@@ -42,14 +45,15 @@ def state_intent(
     before: Before | None = None,
     tenancy: Iterable[tuple[Resource, Object]] = (),
 ) -> Intent:
-    """The intent that the cluster states now; `before` is that of `read_objects`.
+    """Validate the cluster's objects and build the desired configuration. `before` caches parsed manifests.
 
-    An object counts once our finalizer is on it, or it was accepted before: else nobody could see it being deleted.
-    Those in `tenancy`, all that count of their kinds, need none: what is not among them is to go.
+    An EIPPool or EdgeGateway is included only if it has bgplb's finalizer or is already in etcd (`accepted`); otherwise
+    its deletion could be missed. NetworkGateways and NetworkEgressPolicies need no finalizer: `tenancy` must list them
+    all, and those missing from it are deleted.
     """
     labels = {node.metadata.name: node.metadata.labels for node in nodes}
     found = [(POOLS, each) for each in pools] + [(GROUPS, each) for each in groups] + list(tenancy)
-    # Who was accepted is elder than who was not: several may have been made in one second.
+    # Accepted objects take precedence, because creation timestamps have a resolution of only one second.
     found.sort(
         key=lambda pair: (
             (pair[0].kind, key_of(pair[1])) not in accepted.names,
@@ -58,34 +62,35 @@ def state_intent(
             key_of(pair[1]),
         )
     )
-    living: list[Json] = []
+    manifests: list[Json] = []
     present = {(resource.kind, key_of(each)) for resource, each in found}
-    deleting = {who for who in accepted.names if who[0] in WITHOUT_FINALIZER and who not in present}
-    nobody: dict[Named, Problem] = {}
+    deleting = {key for key in accepted.names if key[0] in WITHOUT_FINALIZER and key not in present}
+    unmatched: dict[Named, Problem] = {}
     for resource, each in found:
-        who = (resource.kind, key_of(each))
+        key = (resource.kind, key_of(each))
         if each.metadata.deletion_timestamp is not None:
-            deleting.add(who)
-        elif FINALIZER in each.metadata.finalizers or who in accepted.names or who[0] in WITHOUT_FINALIZER:
+            deleting.add(key)
+        elif FINALIZER in each.metadata.finalizers or key in accepted.names or key[0] in WITHOUT_FINALIZER:
             spec = each.spec
             if resource is GROUPS and isinstance(selector := spec.get("nodeSelector"), dict):
                 chosen = select(selector, labels, accepted.gateways.get(each.metadata.name, ()))
-                spec = {name: value for name, value in spec.items() if name != "nodeSelector"} | {"gateways": chosen}
-                if not chosen:
-                    text = "labels that a Node has, and none has them"
-                    nobody[who] = Problem("", "/".join(who), "spec.nodeSelector", quoted(str(selector)), text)
-            living.append(_manifest(resource, each, spec))
-    intent = read_objects([("", value) for value in living], lease_ttl_ms, before)
-    refused = {who: (nobody[who],) if who in nobody else problems for who, problems in intent.refused.items()}
+                if chosen:
+                    spec = {name: each for name, each in spec.items() if name != "nodeSelector"} | {"gateways": chosen}
+                else:  # an unresolved selector is rejected, whereas an empty list would remove every gateway
+                    text = "labels that match at least one Node"
+                    unmatched[key] = Problem("", "/".join(key), "spec.nodeSelector", quoted(str(selector)), text)
+            manifests.append(_manifest(resource, each, spec))
+    intent = read_objects([("", value) for value in manifests], lease_ttl_ms, before)
+    refused = {key: (unmatched[key],) if key in unmatched else problems for key, problems in intent.refused.items()}
     return replace(intent, refused=refused, deleting=frozenset(deleting))
 
 
 def fit(intent: Intent, used: AddressesInUse | None, accepted: Mapping[str, PoolSpec]) -> Intent:
-    """The same as it can be with the addresses that Services have.
+    """Adjust the desired configuration for the addresses that Services use.
 
-    A pool keeps a prefix that it is to lose as long as one of them is in use, and nobody else gets it until then. One
-    that is announced only for somebody is marked when nobody has an address. Without `used` nobody knows yet who has
-    what, and all that was accepted stays.
+    A prefix removed from a pool stays in it, unavailable to other pools, while any of its addresses is in use. An
+    unused pool without `advertise_when_empty` is flagged as empty. While usage is unknown (`used` is None), each pool
+    keeps the prefixes and the empty flag of its spec in etcd (`accepted`).
     """
     pools = [_fitted(pool, used, accepted.get(pool.name)) for pool in intent.pools]
     held = [(prefix, span(prefix), pool.name) for pool in pools if pool.leaving for prefix in pool.addresses]
@@ -93,11 +98,13 @@ def fit(intent: Intent, used: AddressesInUse | None, accepted: Mapping[str, Pool
     fitting = []
     for pool in pools:
         mine = [span(prefix) for prefix in pool.addresses] if held else []
-        met = next((each for each in held if each[2] != pool.name and any(meet(each[1], own) for own in mine)), None)
-        if met is None:
+        conflict = next(
+            (each for each in held if each[2] != pool.name and any(meet(each[1], own) for own in mine)), None
+        )
+        if conflict is None:
             fitting.append(pool)
             continue
-        text = f"a prefix that does not overlap {met[0]}, which EIPPool/{met[2]} has until no Service uses it"
+        text = f"a prefix that does not overlap {conflict[0]}, which EIPPool/{conflict[2]} has until no Service uses it"
         refused[POOLS.kind, pool.name] = (Problem("", f"{POOLS.kind}/{pool.name}", "spec.addresses", "", text),)
         fitting += [accepted[pool.name]] if pool.name in accepted else []
     return replace(intent, pools=tuple(fitting), refused=refused)
@@ -107,7 +114,7 @@ def _fitted(pool: PoolSpec, used: AddressesInUse | None, before: PoolSpec | None
     if before is not None and not before.deleted and not set(before.addresses) <= set(pool.addresses):
         addresses, leaving = shrunk(before.addresses, pool.addresses, used)
         pool = replace(pool, addresses=addresses, leaving=leaving)
-    if pool.advertise_when_empty:
+    if pool.advertise_when_empty or pool.locator:  # an egress pool has no Services, but is in use
         return pool
     if used is None:
         return replace(pool, empty=before is not None and before.empty)
@@ -115,16 +122,17 @@ def _fitted(pool: PoolSpec, used: AddressesInUse | None, before: PoolSpec | None
 
 
 def select(selector: Mapping[str, str], labels: Mapping[str, Mapping[str, str]], present: Collection[str]) -> list[str]:
-    """Names of the Nodes with these labels.
+    """Return the sorted names of the Nodes whose `labels` match an EdgeGateway's node selector.
 
-    One that is `present` and has no Node at all stays: a cluster that was put back to an older state moves no pool.
+    A registered gateway (`present`) that has no Node object is included too, so that restoring the cluster from an old
+    backup causes no failover.
     """
     chosen = {name for name, has in labels.items() if all(has.get(key) == value for key, value in selector.items())}
     return sorted(chosen | {name for name in present if name not in labels})
 
 
 def _manifest(resource: Resource, found: Object, spec: Json) -> Json:
-    """The object as a person would write it."""
+    """Reduce an API object to a manifest, without server-generated metadata or status."""
     metadata = {"name": found.metadata.name}
     if found.metadata.namespace:
         metadata["namespace"] = found.metadata.namespace

@@ -1,1 +1,1 @@
-"""The leader: one loop that looks at the world, puts it through the core, and commits what follows."""
+"""The leader's control loop: reads observed state, runs the state machines and commits the results to etcd."""

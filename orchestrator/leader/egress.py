@@ -1,110 +1,123 @@
-"""Tenants that leave to the internet: which NetworkGateway each policy has, and what the nodes are told of it. Pure.
-
-A policy is given its gateway once. That one's address pool moves between nodes, and the policy stays where it is.
-"""
+"""Runs the egress policies' state machines and derives each node's SNAT config and egress routes. No I/O."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
+from itertools import islice
 
-from fsm import segments
 from fsm.effects import Write
-from fsm.placement import rank
 from fsm.places import DesiredPlace, SpecPlace
-from fsm.records import EgressPolicySpec, GatewayEgress, NetworkGatewaySpec, TenantPlace, WayOut
-from orchestrator.store.keys import EGRESS_POLICY_KIND, NETWORK_GATEWAY_KIND
-from orchestrator.store.knowledge import Knowledge
+from fsm.policy import core
+from fsm.policy.table import PolicyEvent, Trigger
+from fsm.policy.view import InnerAddresses, PolicyView, display_name
+from fsm.records import EgressPolicySpec, GatewayEgress, NetworkGatewaySpec, WayOut
+from orchestrator.leader.writes import Batch
+from orchestrator.store.cache import Knowledge
+from orchestrator.store.egress import policy_view
+from orchestrator.store.keys import EGRESS_POLICY_KIND, NETWORK_GATEWAY_KIND, Keys
+
+POLICIES_PER_PASS = 250
+"""Limits how long a failover can wait behind policy changes. Committing them starts the next pass."""
+
+DELETION = Trigger(PolicyEvent.DELETE_REQUESTED, "the manifest was deleted")
 
 
 def accepted(
-    known: Knowledge, gateways: Iterable[NetworkGatewaySpec], policies: Iterable[EgressPolicySpec]
-) -> Iterator[Write]:
-    """Writes that make the accepted ones equal to those that are wanted, each policy with its gateway and places."""
-    there = known.network_gateways()
-    yield from (Write(SpecPlace(NETWORK_GATEWAY_KIND, g.name), g) for g in gateways if there.get(g.name) != g)
-    before = known.egress_policies()
-    taken: dict[str, set[int]] = defaultdict(set)
-    for policy in before.values():
-        taken[policy.gateway] |= {place.number for place in policy.places.values()}
-    networks = {n: {(a.vpc, a.name): a.sid for a in told.attachments} for n, told in known.attachments.items()}
-    for wanted in policies:
-        was = before.get(wanted.name)
-        policy = _placed(known, networks, wanted, was, taken)
-        if policy != was:
-            yield Write(SpecPlace(EGRESS_POLICY_KIND, policy.name), policy)
-
-
-def _placed(
     known: Knowledge,
-    networks: Mapping[str, Mapping[tuple[str, str], str]],
-    wanted: EgressPolicySpec,
-    was: EgressPolicySpec | None,
-    taken: dict[str, set[int]],
-) -> EgressPolicySpec:
-    """The policy with what it has already, and what it lacks: a gateway, and an inner address on each node.
+    gateways: Iterable[NetworkGatewaySpec],
+    policies: Iterable[EgressPolicySpec],
+    deleted: Collection[tuple[str, str]] = (),
+    now_ms: int = 0,
+) -> Iterator[Write]:
+    """Yield the etcd writes that store the NetworkGateway and policy manifests and advance the policies' states.
 
-    `networks`: by node and network the segment that answers go to.
+    `deleted` holds the (kind, name) of deleted objects.
+
+    A NetworkGateway without egress is not stored, so no leader of any version can assign a policy to it.
     """
-    gateways = known.network_gateways()
-    same = was is not None and (was.vpc, was.attachment) == (wanted.vpc, wanted.attachment)
-    gateway = was.gateway if was is not None else ""
-    gateway = gateway or next(iter(rank(wanted.name, gateways)), "")
-    places = dict(was.places) if was is not None and same else {}
-    for node, here in networks.items():
-        sid = here.get((wanted.vpc, wanted.attachment))
-        if sid is None:
-            places.pop(node, None)
-            continue
-        if gateway not in gateways:
-            continue
-        place = places.get(node)
-        if place is not None and not segments.fits(gateways[gateway].inner, place.number):
-            del places[node]  # its block is a smaller one now
-            place = None
-        if place is None or place.sid != sid:
-            number = place.number if place is not None else _free(gateways[gateway], taken[gateway])
-            if number is not None:
-                taken[gateway].add(number)
-                places[node] = TenantPlace(number, sid)
-    return replace(wanted, gateway=gateway, places=places)
+    view = policy_view(known)
+    going = {name for kind, name in deleted if kind == NETWORK_GATEWAY_KIND}
+    for gateway in gateways:
+        if not gateway.locator:
+            going.add(gateway.name)
+        if (record := gateway if gateway.locator else None) != view.gateways.get(gateway.name):
+            yield Write(SpecPlace(NETWORK_GATEWAY_KIND, gateway.name), record)
+    unreadable = (key.partition(f"/spec/{NETWORK_GATEWAY_KIND}/")[2] for key in known.problems)
+    if any(name and name not in view.gateways for name in unreadable):
+        return  # that NetworkGateway would look deleted, and its policies would lose their routes
+    view = replace(view, gateways={name: each for name, each in view.gateways.items() if name not in going})
+    yield from islice(_advanced(known, view, policies, deleted, now_ms), POLICIES_PER_PASS)
 
 
-def _free(gateway: NetworkGatewaySpec, taken: set[int]) -> int | None:
-    room = min(segments.room(block) for block in gateway.inner)
-    return next((number for number in range(len(taken) + 1) if number not in taken and number < room), None)
+def _advanced(
+    known: Knowledge,
+    view: PolicyView,
+    manifests: Iterable[EgressPolicySpec],
+    deleted: Collection[tuple[str, str]],
+    now_ms: int,
+) -> Iterator[Write]:
+    stored, wanted = known.egress_policies(), {policy.name: policy for policy in manifests}
+    addresses = InnerAddresses(stored.values())
+    for name, before in {**wanted, **stored}.items():
+        policy = core.handle(before, DELETION if (EGRESS_POLICY_KIND, name) in deleted else None, view, now_ms)
+        policy = core.settle(policy, wanted.get(name), view, addresses, now_ms)
+        if policy is not stored.get(name) or core.finished(policy):
+            yield _save(policy)
+
+
+def transition(known: Knowledge, policy: EgressPolicySpec, trigger: Trigger, now_ms: int) -> Write:
+    """Apply one event, such as an operator's request, to an egress policy and return the resulting etcd write."""
+    return _save(core.handle(policy, trigger, policy_view(known), now_ms))
+
+
+def _save(policy: EgressPolicySpec) -> Write:
+    return Write(SpecPlace(EGRESS_POLICY_KIND, policy.name), None if core.finished(policy) else policy)
+
+
+def guarded(batch: Batch, known: Knowledge, keys: Keys) -> Batch:
+    """Return `batch` made conditional on the egress policies that it writes being unchanged in etcd.
+
+    A late or concurrent write then cannot undo a policy's state transition.
+    """
+    unchanged = []
+    for place in (write.place for write in batch.writes):
+        if isinstance(place, SpecPlace) and place.kind == EGRESS_POLICY_KIND:
+            key = keys.at(place)
+            exists = place.name in known.egress_policies() or key in known.problems
+            unchanged.append((key, known.revisions[key] if exists else 0))
+    return replace(batch, unchanged=tuple(unchanged)) if unchanged else batch
+
+
+def log_fields(policy: EgressPolicySpec) -> Iterator[dict[str, object]]:
+    """Yield the log fields of each of the policy's latest transitions: those that share the last one's timestamp."""
+    for entry in policy.history:
+        if entry.at_ms == policy.history[-1].at_ms:
+            step = {"from": entry.from_state, "to": entry.to_state, "trigger": entry.event, "cause": entry.cause}
+            yield {"machine": f"egress-policy/{display_name(policy.name)}", **step, "seq": entry.seq}
 
 
 def orders(known: Knowledge) -> dict[DesiredPlace, GatewayEgress | WayOut]:
-    """Orders of all gateways and compute nodes."""
+    """Return the desired SNAT configuration of all gateways and egress routes of all compute nodes, by store key."""
     found: dict[DesiredPlace, GatewayEgress | WayOut] = {}
-    gateways, groups, pools = known.network_gateways(), known.groups(), known.pool_specs()
-    tenants: dict[str, dict[str, str]] = defaultdict(dict)
+    view, groups, pools = policy_view(known), known.groups(), known.pool_specs()
+    return_sids: dict[str, dict[str, str]] = defaultdict(dict)
     for policy in known.egress_policies().values():
-        gateway = gateways.get(policy.gateway)
-        for node, place in policy.places.items() if gateway is not None else ():
-            assert gateway is not None
-            inner = tuple(map(_host, segments.inner_addresses(gateway.inner, place.number)))
-            if not inner:
-                continue  # it gets another number
-            tenants[gateway.name] |= dict.fromkeys(inner, place.sid)
-            order = WayOut(policy.vpc, policy.attachment, gateway.locator, inner)
-            found[DesiredPlace("node", node, "tenant", policy.name)] = order
-    for gateway in gateways.values():
+        for node, place in policy.places.items():
+            if (route := view.route(policy, node)) is not None:
+                return_sids[policy.gateway] |= dict.fromkeys(route.inner, place.sid)
+                found[DesiredPlace("node", node, "tenant", policy.name)] = route
+    for gateway in view.gateways.values():
         pool = pools.get(gateway.pool)
         group = groups.get(pool.gateway_ref) if pool is not None else None
         if pool is None or group is None:
             continue
-        exit_ = GatewayEgress(gateway.locator, pool.addresses, gateway.inner, tenants[gateway.name])
-        found |= {DesiredPlace("node", node, "egress", gateway.name): exit_ for node in group.gateways}
+        snat = GatewayEgress(gateway.locator, pool.addresses, gateway.inner, return_sids[gateway.name])
+        found |= {DesiredPlace("node", node, "egress", gateway.name): snat for node in group.gateways}
     return found
 
 
 def told(known: Knowledge) -> Iterator[Write]:
-    """Writes that make the nodes' orders what they should be."""
+    """Yield the writes that bring the nodes' desired egress state in etcd up to date."""
     wanted = orders(known)
-    yield from (Write(place, order) for place, order in wanted.items() if known.egress.get(place) != order)
+    yield from (Write(place, value) for place, value in wanted.items() if known.egress.get(place) != value)
     yield from (Write(place, None) for place in known.egress if place not in wanted)
-
-
-def _host(address: str) -> str:
-    return f"{address}/{128 if ':' in address else 32}"

@@ -1,28 +1,33 @@
-"""From intent to accepted specs: what is new, what changed, what may be deleted."""
+"""Creates, updates and deletes the specs in etcd to match the intent: the manifests from a folder or Kubernetes."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import chain
 
 from fsm.desired import MAX_EDGES, MAX_GATEWAYS, allocate, needs_ipv6
 from fsm.effects import Write
-from fsm.kinds import KINDS
+from fsm.features import PER_FAMILY_HEALTH
 from fsm.listing import few
 from fsm.overlap import PrefixIndex
 from fsm.places import DesiredPlace, SpecPlace
+from fsm.policy.table import PolicyState
 from fsm.records import (
     TUNNEL_KNOWN,
     AgentBase,
     EdgeGatewaySpec,
     EdgeReport,
+    EgressPolicySpec,
     Identity,
     NodeReport,
     PoolSpec,
 )
 from fsm.types import PoolState
+from fsm.wording import shown
 from orchestrator.config.problems import Problem
-from orchestrator.intent.reading import Intent
+from orchestrator.intent.loader import Intent
+from orchestrator.intent.skipped import RETAINED
 from orchestrator.leader import egress
+from orchestrator.store.cache import Knowledge, Stated
 from orchestrator.store.keys import (
     DRAIN_KIND,
     EDGE_GATEWAY_KIND,
@@ -31,159 +36,234 @@ from orchestrator.store.keys import (
     NETWORK_GATEWAY_KIND,
     POOL_KIND,
 )
-from orchestrator.store.knowledge import Knowledge, Stated
 
 Named = tuple[str, str]
 """(kind, name)"""
 
 
 class IntentKeeper:
-    """Compares intent with what was accepted.
+    """Computes the writes that make the specs in etcd match the latest valid manifests, from a folder or Kubernetes.
 
-    An object of a folder is deleted only if this leader itself saw it there and then saw it go: a folder that is empty,
-    unreadable or half-written deletes nothing, and a new leader whose folder lacks something reports it as missing.
-    Where somebody can say that an object is to go, only his word counts, and a new leader hears it as well.
+    With a folder, an object is deleted only if this leader saw it present and then removed. An empty, unreadable or
+    half-written folder deletes nothing, and a new leader only reports objects that its folder lacks. With Kubernetes
+    only explicit deletions count, and a new leader carries them out too.
     """
 
     def __init__(self) -> None:
         self._intent: Intent | None = None
         self._seen: set[Named] = set()
         self._gone: set[Named] = set()
-        self._asked: tuple[Mapping[str, object], tuple[Named, ...]] | None = None
-        self._whole = False
+        self._files: dict[Named, str] = {}
+        """The file in which each object was last seen."""
+        self._retained: Mapping[Named, str] = {}
+        self._doubtful: Mapping[Named, str] = {}
+        """Absent objects whose removal may be an accident, with the reason. Only a prune request deletes them."""
+        self._missing_cache: tuple[Mapping[str, object], tuple[Named, ...]] | None = None
+        self._valid = False
         self.problems: tuple[str, ...] = ()
 
     def offer(self, intent: Intent) -> None:
-        """Take the newest intent. With problems the last good one stays in force; with refused objects, theirs do."""
-        self._asked = None
+        """Adopt newly loaded manifests, unless they are invalid as a whole. A rejected object keeps its stored spec."""
+        self._missing_cache = None
         self.problems = tuple(str(problem) for problem in (*intent.problems, *chain(*intent.refused.values())))
-        self._whole = intent.ok
+        self._valid = intent.ok
         if not intent.ok:
             return
         present = _names(intent)
         going = self._seen - present if intent.deleting is None else intent.deleting
-        self._gone = (self._gone | going) - present
+        self._retained = intent.retained()
+        self._files |= {**intent.origins, **self._retained}
+        self._doubtful = _doubtful(intent, going - self._gone - self._retained.keys(), self._files)
+        self._gone = (self._gone | going).difference(present, self._retained, self._doubtful)
         self._seen |= present
         self._intent = intent
 
     def forget(self) -> None:
-        """Leadership begins or ends: what went before or meanwhile is not this leader's to delete."""
+        """Forget observed manifest removals when leadership changes: a leader acts only on those of its own term."""
         self._seen = self._present()
         self._gone = set(self._intent.deleting or ()) if self._intent is not None else set()
-        self._asked = None
+        self._missing_cache = None
 
     def withdraw(self) -> None:
-        """Forget the intent: nobody says any more what is wanted, and all that was accepted stays as it is."""
-        self._intent, self.problems, self._whole = None, (), False
+        """Discard the loaded manifests because their source is unavailable. The specs in etcd stay unchanged."""
+        self._intent, self.problems, self._valid = None, (), False
+        self._retained, self._doubtful = {}, {}
         self.forget()
 
     @property
     def readable(self) -> bool:
-        """Whether the last reading of the folder was a good one."""
-        return self._intent is not None and self._whole
+        """Whether manifests are loaded and the latest load was valid."""
+        return self._intent is not None and self._valid
 
-    def prune(self, known: Knowledge) -> tuple[Write, ...]:
-        """An operator's order: what the folder lacks is to go."""
-        return tuple(_going(known, kind, name) for kind, name in self.missing(known))
+    def prune(self, known: Knowledge, now_ms: int = 0, *, cause: str = "pruned") -> tuple[Write, ...]:
+        """Return the writes that delete stored objects missing from the manifests, for `manifests apply --prune`."""
+        return tuple(_deletion(known, kind, name, cause, now_ms) for kind, name in self.missing(known))
 
     def conflicts(self, known: Knowledge) -> tuple[Problem, ...]:
-        """Problems of the intent: what can't be done as it is, or not yet."""
+        """Return a problem for each manifest change that cannot be applied, or not yet.
+
+        These are a changed gatewayRef, a prefix that another pool still holds, and a removal that may be accidental.
+        """
         pools, accepted = self._intent.pools if self._intent else (), known.pool_specs()
         refused = []
         for pool in pools:
-            if _moves_house(pool, accepted.get(pool.name), known):
+            if _changes_group(pool, accepted.get(pool.name), known):
                 text = f"{accepted[pool.name].gateway_ref!r} as before; to change it, delete the pool first"
                 refused.append(_problem(pool.name, "spec.gatewayRef", f"value {pool.gateway_ref!r}", text))
         waiting = self._waiting(pools, known).items()
         gone = (
             _problem(name, "spec.addresses", "", f"as before until {few(others)} is gone") for name, others in waiting
         )
-        return (*refused, *gone)
+        return (*refused, *gone, *self._not_deleted(known))
+
+    def _not_deleted(self, known: Knowledge) -> Iterator[Problem]:
+        """Yield a problem, naming the file, for each object kept in service although its file is skipped or empty."""
+        specs = known.accepted()
+        for kind, name in sorted((*self._retained, *self._doubtful)):
+            if name not in specs[kind] or _is_deleting(specs[kind][name]):
+                continue
+            if file := self._retained.get((kind, name)):
+                yield Problem(file, f"{kind}/{name}", "", "", RETAINED)
+            else:
+                text = f"not deleted, because {self._doubtful[kind, name]}; 'bgplb manifests apply --prune' deletes it"
+                yield Problem("", f"{kind}/{name}", "", "", text)
+
+    def _desired_pools(self, intent: Intent, known: Knowledge) -> list[PoolSpec]:
+        """Return the pools in the manifests, plus stored pools that stay in service without a valid manifest.
+
+        A pool likewise keeps the locator of a NetworkGateway that stays in service without its manifest.
+        """
+        kept = {*self._retained, *self.missing(known)}
+        locators = {
+            g.pool: g.locator for name, g in known.network_gateways().items() if (NETWORK_GATEWAY_KIND, name) in kept
+        }
+        unchanged = kept.union(intent.refused)
+        pools = {
+            name: spec
+            for name, spec in known.pool_specs().items()
+            if (POOL_KIND, name) in unchanged and not spec.deleted
+        }
+        for pool in intent.pools:
+            orphaned = pool.name in locators and not pool.locator
+            pools[pool.name] = replace(pool, locator=locators[pool.name]) if orphaned else pool
+        return list(pools.values())
 
     def _waiting(self, pools: Iterable[PoolSpec], known: Knowledge) -> dict[str, set[str]]:
-        """Pools that live and are to get a prefix of others that keep it for now: with the names of those.
+        """Map each existing pool whose update must wait to the pools that still hold its new prefixes.
 
-        Others are going, or the folder lacks them, or they wait themselves. Until nothing is left of it at the edges,
-        one prefix would be in two commands, and the higher number would take it from a pool that serves.
+        A holder is being deleted, is missing from the folder, or is waiting itself. Without the wait, the edges would
+        get one prefix for two pools, and the higher epoch would take it from a pool that is serving traffic.
         """
         intended = {pool.name: pool for pool in self._intent.pools} if self._intent else {}
         living = {name: spec for name, spec in known.pool_specs().items() if name in known.pools}
         keeping = {
             name: spec
             for name, spec in living.items()
-            if spec.deleted or name not in intended or _moves_house(intended[name], spec, known)
+            if spec.deleted or name not in intended or _changes_group(intended[name], spec, known)
         }
         changing = [(pool, living[pool.name]) for pool in pools if pool.name in living]
         found: dict[str, set[str]] = {}
         while keeping:
-            waiting = {name: others for name, others in _wanting(changing, keeping).items() if name not in found}
+            waiting = {name: others for name, others in _blocking_pools(changing, keeping).items() if name not in found}
             found |= waiting
             keeping = {name: living[name] for name in waiting}
         return found
 
     def missing(self, known: Knowledge) -> tuple[Named, ...]:
-        """Accepted objects that the folder lacks and that nobody saw go."""
+        """Return the (kind, name) of objects in etcd that the manifests lack but that are not deleted automatically.
+
+        This leader either did not observe their removal, or suspects that it was accidental.
+        """
         if self._intent is None:
             return ()
-        specs, asked = known.accepted(), self._asked
-        if asked is None or any(asked[0].get(kind) is not found for kind, found in specs.items()):
-            accepted = {(kind, n) for kind, found in specs.items() for n, s in found.items() if not _is_going(s)}
-            lacking = tuple(sorted(accepted - self._present() - self._gone))
-            asked = self._asked = (specs, lacking)  # asked at every turn: the same until one of them changes
-        return asked[1]
+        specs, cached = known.accepted(), self._missing_cache
+        if cached is None or any(cached[0].get(kind) is not found for kind, found in specs.items()):
+            accepted = {(kind, n) for kind, found in specs.items() for n, s in found.items() if not _is_deleting(s)}
+            lacking = tuple(sorted(accepted - self._present() - self._gone - self._retained.keys()))
+            cached = self._missing_cache = (specs, lacking)  # needed on every reconcile pass
+        return cached[1]
+
+    def _deletion_cause(self, who: Named) -> str:
+        if self._intent is not None and self._intent.deleting is not None:
+            return "deleted through the Kubernetes API"
+        return f"manifest removed (was in {self._files[who]})" if who in self._files else "manifest removed"
 
     def _present(self) -> set[Named]:
         return _names(self._intent) if self._intent is not None else set()
 
-    def writes(self, known: Knowledge) -> tuple[Write, ...]:
-        """Writes that make the accepted specs equal to the intent."""
+    def writes(self, known: Knowledge, now_ms: int = 0) -> tuple[Write, ...]:
+        """Return the writes that make the specs in etcd match the loaded manifests."""
         if self._intent is None:
-            return ()
+            return tuple(egress.accepted(known, (), (), now_ms=now_ms))  # policies still follow their nodes
         wanted: list[Write] = []
         groups, pools = known.groups(), known.pool_specs()
+        desired = self._desired_pools(self._intent, known)
         for group in self._intent.edge_gateways:
             before = groups.get(group.name)
             leaving = _still_carrying(known, before, group.gateways) if before else ()
             gateways = (*group.gateways, *leaving)
             slots = allocate(before.slots if before else {}, gateways, MAX_GATEWAYS)
             numbers = allocate(_edge_numbers(before), (edge.name for edge in group.edges), MAX_EDGES)
-            ipv6 = bool(before and before.ipv6) or needs_ipv6(
-                pool for pool in self._intent.pools if pool.gateway_ref == group.name
-            )
+            ipv6 = needs_ipv6(pool for pool in desired if pool.gateway_ref == group.name)
+            ipv6 = ipv6 or bool(before and before.ipv6 and not _can_drop_ipv6(group, known))
             spec = replace(group, gateways=gateways, leaving=leaving, slots=slots, edge_numbers=numbers, ipv6=ipv6)
             if spec != before:
                 wanted.append(Write(SpecPlace(EDGE_GATEWAY_KIND, group.name), spec))
-        wishes = ((pool, pools.get(pool.name)) for pool in self._intent.pools)
-        changed = [pool for pool, before in wishes if pool != before and not _moves_house(pool, before, known)]
+        pairs = ((pool, pools.get(pool.name)) for pool in desired)
+        changed = [pool for pool, before in pairs if pool != before and not _changes_group(pool, before, known)]
         waiting = self._waiting(changed, known) if changed else {}
         wanted += [Write(SpecPlace(POOL_KIND, pool.name), pool) for pool in changed if pool.name not in waiting]
-        wanted += egress.accepted(known, self._intent.network_gateways, self._intent.egress_policies)
+        wanted += egress.accepted(
+            known, self._intent.network_gateways, self._intent.egress_policies, self._gone, now_ms
+        )
         specs = known.accepted()
         wanted += [
-            _going(known, kind, name)
+            _deletion(known, kind, name, self._deletion_cause((kind, name)))
             for kind, name in sorted(self._gone)
-            if name in specs[kind] and not _is_going(specs[kind][name])
+            if kind != EGRESS_POLICY_KIND and name in specs[kind] and not _is_deleting(specs[kind][name])
         ]
         return tuple(wanted)
+
+
+def _doubtful(intent: Intent, absent: Iterable[Named], files: Mapping[Named, str]) -> dict[Named, str]:
+    """Return {object: reason} for the `absent` objects that may have been removed from the manifests by accident.
+
+    Either the object's file became empty, or the object may be in a skipped file that could not be searched.
+    """
+    empty = {each.file for each in intent.skipped if each.empty}
+    unsearched = next((each for each in intent.skipped if each.objects is None), None)
+    reasons = {}
+    for who in absent:
+        if files.get(who) in empty:
+            reasons[who] = f"{files[who]} became empty"
+        elif unsearched is not None:
+            reasons[who] = f"it may be in {unsearched.file} ({unsearched.reason})"
+    return reasons
 
 
 def _problem(pool: str, field: str, value: str, allowed: str) -> Problem:
     return Problem("", f"{POOL_KIND}/{pool}", field, value, allowed)
 
 
-def _is_going(spec: Stated) -> bool:
+def _is_deleting(spec: Stated) -> bool:
+    if isinstance(spec, EgressPolicySpec):
+        return spec.state == PolicyState.TERMINATING
     return isinstance(spec, PoolSpec | EdgeGatewaySpec) and spec.deleted
 
 
-def _going(known: Knowledge, kind: str, name: str) -> Write:
-    """The write by which an object begins to go, or goes where nothing has to be taken down before."""
+def _deletion(known: Knowledge, kind: str, name: str, cause: str, now_ms: int = 0) -> Write:
+    """Return the write that deletes a spec from etcd, or marks it as deleted if it needs teardown first."""
     spec = known.accepted()[kind][name]
+    if isinstance(spec, PoolSpec):
+        spec = replace(spec, deleted_by=shown(cause))
+    if isinstance(spec, EgressPolicySpec):
+        return egress.transition(known, spec, egress.DELETION, now_ms)
     left = replace(spec, deleted=True) if isinstance(spec, PoolSpec | EdgeGatewaySpec) else None
     return Write(SpecPlace(kind, name), left)
 
 
 def _names(intent: Intent) -> set[Named]:
-    """Names of all objects that are there, also of refused ones."""
+    """Return the (kind, name) of every object in the manifests, including rejected ones."""
     stated: Mapping[str, Iterable[Stated]] = {
         POOL_KIND: intent.pools,
         EDGE_GATEWAY_KIND: intent.edge_gateways,
@@ -193,8 +273,10 @@ def _names(intent: Intent) -> set[Named]:
     return {(kind, spec.name) for kind, specs in stated.items() for spec in specs} | set(intent.refused)
 
 
-def _wanting(changing: Iterable[tuple[PoolSpec, PoolSpec]], keeping: Mapping[str, PoolSpec]) -> dict[str, set[str]]:
-    """Of pools as they shall be and as they are those that would get something of one that keeps what it has."""
+def _blocking_pools(
+    changing: Iterable[tuple[PoolSpec, PoolSpec]], keeping: Mapping[str, PoolSpec]
+) -> dict[str, set[str]]:
+    """For each (new, old) spec in `changing`, find the pools in `keeping` that overlap an added prefix."""
     holders: dict[str, set[str]] = {}
     for name, spec in keeping.items():
         for prefix in spec.addresses:
@@ -209,12 +291,21 @@ def _wanting(changing: Iterable[tuple[PoolSpec, PoolSpec]], keeping: Mapping[str
 
 
 def _edge_numbers(before: EdgeGatewaySpec | None) -> dict[str, int]:
-    """The numbers that edges have already."""
+    """Return each edge's tunnel address index from the stored EdgeGateway spec; empty if there is no spec yet."""
     return {edge.name: before.edge_number(edge.name) for edge in before.edges} if before else {}
 
 
+def _can_drop_ipv6(group: EdgeGatewaySpec, known: Knowledge) -> bool:
+    """Return whether IPv6 can be removed from the group's tunnels: every edge agent must report health per family.
+
+    An older edge agent would declare a gateway dead if it lost its IPv6 addresses a moment before the edge did.
+    """
+    agents = (known.agents.get(("edge", edge.name)) for edge in group.edges)
+    return all(agent is not None and PER_FAMILY_HEALTH in agent.capabilities for agent in agents)
+
+
 def _still_carrying(known: Knowledge, before: EdgeGatewaySpec, named: Collection[str]) -> tuple[str, ...]:
-    """Gateways that were taken out of the manifest and can't be let go yet: the tunnel is in use, or being left."""
+    """Return the gateways removed from the manifest that keep their tunnels because they carry or drain a pool."""
     taken_out = [gateway for gateway in before.gateways if gateway not in named]
     if not taken_out:
         return ()  # nearly always: no need to look at a thousand pools
@@ -227,40 +318,39 @@ def _still_carrying(known: Knowledge, before: EdgeGatewaySpec, named: Collection
     return tuple(gateway for gateway in taken_out if gateway in carrying)
 
 
-def _moves_house(pool: PoolSpec, before: PoolSpec | None, known: Knowledge) -> bool:
-    """Whether a pool is to leave its group while it lives: that group's edges would never be told to let it go."""
+def _changes_group(pool: PoolSpec, before: PoolSpec | None, known: Knowledge) -> bool:
+    """Whether an existing pool changes its gatewayRef, which would leave its routes on the old edges."""
     return before is not None and before.gateway_ref != pool.gateway_ref and pool.name in known.pools
 
 
 def finished(known: Knowledge) -> tuple[Write, ...]:
-    """Specs that were deleted and that nothing needs any more."""
+    """Return the writes that remove deleted EIPPool and EdgeGateway specs from etcd once their teardown is complete."""
     done: list[SpecPlace] = []
     needed: set[str] = set()
-    for type_, kind in KINDS.items():
-        for name, spec in known.specs_of(type_).items():
-            if spec.deleted and name not in known.records[type_]:
-                done.append(SpecPlace(kind.spec_kind, name))
-            else:
-                needed.add(spec.gateway_ref)
+    for name, spec in known.pool_specs().items():
+        if spec.deleted and name not in known.pools:
+            done.append(SpecPlace(POOL_KIND, name))
+        else:
+            needed.add(spec.gateway_ref)
     over = [name for name, group in known.groups().items() if group.deleted and name not in needed]
     return tuple(Write(place, None) for place in (*done, *(SpecPlace(EDGE_GATEWAY_KIND, name) for name in over)))
 
 
 def identities(known: Knowledge) -> tuple[Write, ...]:
-    """Agents that are new, or that came back with another key or address."""
+    """Return the writes that store each agent's WireGuard key, LAN address and sync certificate, if new or changed."""
     before = known.identities()
     writes: list[Write] = []
     for (role, name), agent in known.agents.items():
-        identity = Identity(role, name, agent.public_key, agent.lan_address)
+        identity = Identity(role, name, agent.public_key, agent.lan_address, sync_certificate=agent.sync_certificate)
         if agent.public_key and before.get((role, name)) != identity:
             writes.append(Write(SpecPlace(IDENTITY_KIND, f"{role}.{name}"), identity))
     return tuple(writes)
 
 
 def departed(known: Knowledge) -> tuple[Write, ...]:
-    """Removals of identities and drains of agents that no group names any more and that are not there.
+    """Return the writes that delete the identity (public key) and drain records of agents that no EdgeGateway lists.
 
-    One that is there keeps its identity until it goes: it may be named again at any time.
+    An agent keeps its identity while it is registered, because it may be listed again at any time.
     """
     named = _named(known)
     drops = [Write(SpecPlace(DRAIN_KIND, name), None) for name in known.drains() if ("node", name) not in named]
@@ -271,9 +361,9 @@ def departed(known: Knowledge) -> tuple[Write, ...]:
 
 
 def let_go(known: Knowledge) -> tuple[DesiredPlace, ...]:
-    """Orders of agents that no group names, that were told so, and that say themselves that they have no tunnel.
+    """Return the desired-state keys that can be deleted: those of removed agents that report having no tunnel left.
 
-    What one that is away is told stays: on its return it has to hear that its tunnels are to go.
+    An offline agent keeps its empty desired state, so that it removes its tunnels when it returns.
     """
     named = _named(known)
     empty = [(place, (place.role, place.agent)) for place, base in known.bases.items() if base == AgentBase()]

@@ -1,4 +1,4 @@
-"""Metrics of an orchestrator, leading or not: what it has committed, and what the store says as it has read it."""
+"""Prometheus metrics of an orchestrator, leader or follower: its commits and its cached view of the store."""
 
 from collections import Counter as Counted
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -8,21 +8,22 @@ from prometheus_client import CollectorRegistry, Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from fsm.effects import Done, Outcome
+from fsm.policy.table import PolicyState
 from fsm.ports import Clock
 from fsm.records import HistoryEntry, PoolRecord, Request
 from fsm.types import PoolState
-from orchestrator.leader.interpret import Interpreter
+from orchestrator.leader.transactions import Interpreter
 from orchestrator.leader.writes import Batch
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Guard, Store
 
 IN_A_PIECE = 50
-"""Pools whose metrics are made in one go: there may be thousands, and the leader has other things to do."""
+"""Pools per chunk of metrics, so that a scrape of thousands of pools does not block the leader."""
 COMMIT_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
 
 class MeasuredInterpreter(Interpreter):
-    """An interpreter that counts what it commits, and how long that takes."""
+    """Commits the leader's writes to etcd, with metrics on latency, failures, transitions and answered requests."""
 
     def __init__(self, store: Store, keys: Keys, clock: Clock, registry: CollectorRegistry) -> None:
         super().__init__(store, keys)
@@ -53,7 +54,7 @@ class MeasuredInterpreter(Interpreter):
         )
 
     async def commit(self, batches: Sequence[Batch], guard: Guard, counter_revision: int) -> tuple[Outcome, ...]:
-        """See `Interpreter.commit`."""
+        """Commit the batches as `Interpreter.commit` does, and update the metrics."""
         began_s = self._time.now()
         outcomes = await super().commit(batches, guard, counter_revision)
         self._commit_s.observe(self._time.now() - began_s)
@@ -72,7 +73,7 @@ class MeasuredInterpreter(Interpreter):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSource:
-    """Source of a replica's other metrics. `store_age_s` is None before the first read."""
+    """The replica state that `replica_metrics` exports. `store_age_s` is None before the first read of etcd."""
 
     leads: bool = False
     takeovers: int = 0
@@ -86,26 +87,31 @@ class ReplicaSource:
     wall_ms: Callable[[], int] = lambda: 0
     pools: Mapping[str, PoolRecord] = field(default_factory=dict)
     tenants: Sequence[tuple[str, ...]] = ()
-    """(inner address, policy, VPC, attachment, node) of each."""
+    """(inner address, policy, VPC, attachment, node) for each tenant."""
+    policy_states: Mapping[str, int] = field(default_factory=dict)
 
 
 def replica_metrics(source: ReplicaSource) -> Iterator[Metric]:
-    """The families, in a fixed order."""
-    yield _one("leader", "1 if this orchestrator believes that it is the leader", source.leads)
-    yield _one("store_age_seconds", "Age of this orchestrator's copy of etcd", source.store_age_s)
+    """Yield this orchestrator's Prometheus metrics on leadership, etcd, pools and egress, in a fixed order."""
+    yield _gauge("leader", "1 if this orchestrator believes that it is the leader", source.leads)
+    yield _gauge("store_age_seconds", "Age of this orchestrator's copy of etcd", source.store_age_s)
     text = "1 while this daemon refuses etcd because it was restored, emptied or replaced"
-    yield _one("store_refused", text, source.refused)
-    yield _count("takeovers", "Times this orchestrator took over from a silent leader", source.takeovers)
-    yield _count("mirror_repairs", "Times a missed etcd event was found and repaired", source.repairs)
-    yield _count(
+    yield _gauge("store_refused", text, source.refused)
+    yield _counter("takeovers", "Times this orchestrator took over from a silent leader", source.takeovers)
+    yield _counter("mirror_repairs", "Times a missed etcd event was found and repaired", source.repairs)
+    yield _counter(
         "mirror_reloads",
-        "Times the copy of etcd was replaced as a whole: at the start, and for a repair",
+        "Full reloads of the etcd cache, at startup or for a repair",
         source.reloads,
     )
-    yield _one("epoch", "Newest epoch (fencing number) in etcd", source.epoch)
-    yield _one("requests_waiting", "Operators' requests without an answer", source.requests_waiting)
-    yield _one("problems", "Problems with manifests or with data in etcd; 'bgplb status' names them", source.problems)
+    yield _gauge("epoch", "Newest epoch (fencing number) in etcd", source.epoch)
+    yield _gauge("requests_waiting", "Operators' requests without an answer", source.requests_waiting)
+    yield _gauge("problems", "Problems with manifests or with data in etcd; 'bgplb status' names them", source.problems)
     yield from _pools(source)
+    policies = GaugeMetricFamily("bgplb_egress_policies", "Number of egress policies in each state", labels=["state"])
+    for state in PolicyState:
+        policies.add_metric([str(state)], source.policy_states.get(state, 0))
+    yield policies
     for start in range(0, max(len(source.tenants), 1), IN_A_PIECE):
         tenant = GaugeMetricFamily(
             "bgplb_tenant_info",
@@ -152,14 +158,14 @@ def _pool_metrics(pools: Sequence[tuple[str, PoolRecord]], wall_ms: int) -> Iter
     yield from (state_of, age, epoch, owner, condition)
 
 
-def _one(name: str, text: str, number: float | None) -> Metric:
+def _gauge(name: str, text: str, number: float | None) -> Metric:
     family = GaugeMetricFamily(f"bgplb_{name}", text)
     if number is not None:
         family.add_metric([], float(number))
     return family
 
 
-def _count(name: str, text: str, number: int) -> Metric:
+def _counter(name: str, text: str, number: int) -> Metric:
     family = CounterMetricFamily(f"bgplb_{name}", text)
     family.add_metric([], float(number))
     return family

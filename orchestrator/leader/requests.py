@@ -1,4 +1,4 @@
-"""Operators' requests: checked against the state they meet, then put through the same table as everything else."""
+"""Validates operator requests against the current state and turns them into pool events or store writes."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -8,23 +8,26 @@ from fsm.effects import Write
 from fsm.events import Event, PoolEvent
 from fsm.listing import few
 from fsm.places import DesiredPlace, MachineId, SpecPlace
+from fsm.policy.table import PolicyEvent, PolicyState, Trigger
 from fsm.pool_view import PoolView
 from fsm.records import GatewayDrain, PoolRecord, Request, Silence
 from fsm.types import MANUAL, PoolState
-from orchestrator.store.keys import DRAIN_KIND, EGRESS_POLICY_KIND
-from orchestrator.store.knowledge import Knowledge
+from orchestrator.leader import egress
+from orchestrator.store.cache import Knowledge
+from orchestrator.store.keys import DRAIN_KIND
 
 RESTING = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE)
 PRUNE = "prune"
+_FORGET_BATCH = 100
 SILENT_MS = 5000
-"""Of a drill: far longer than any profile's detection, and short enough to be over before anybody calls."""
+"""How long a drill silences a gateway: well above any profile's detection time, yet only a brief disruption."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Decision on a request: an answer, and what follows if it was accepted.
+    """The reply to an operator's request and, if it is accepted, its effects.
 
-    `event` and `record` are for the pool that it names, `writes` for everything else.
+    `event` and `record` apply to the pool named in the request; `writes` holds any other changes.
     """
 
     accepted: bool
@@ -32,21 +35,25 @@ class Decision:
     event: Event | None = None
     record: PoolRecord | None = None
     writes: tuple[Write, ...] = ()
+    more: bool = False
+    """Not all writes fit into one transaction: commit these, do not reply yet, and decide again."""
 
 
 def refuse(answer: str) -> Decision:
-    """A refusal; `answer` says why and what would help."""
+    """Return a decision that rejects an operator's request; `answer` tells the operator why and what to do."""
     return Decision(False, answer)
 
 
 def decide(request: Request, known: Knowledge, views: Mapping[MachineId, PoolView]) -> Decision:
-    """The decision on a request. Pools: drain, move, hold, release. Gateways: gateway-drain, gateway-undrain."""
+    """Accept or reject an operator's request for a pool, a gateway or an egress policy."""
     if request.verb in ("gateway-drain", "gateway-undrain"):
         return _gateway(request, known)
     if request.verb == "gateway-silence":
         return _silence(request, known)
     if request.verb == "egress-reassign":
         return _reassign(request, known)
+    if request.verb == "egress-forget":
+        return _forget(request, known)
     if request.verb not in ("drain", "move", "hold", "release"):
         return refuse(f"unknown request {request.verb!r}")
     record, view = known.pools.get(request.subject), views.get(MachineId("pool", request.subject))
@@ -64,19 +71,19 @@ def decide(request: Request, known: Knowledge, views: Mapping[MachineId, PoolVie
 def _move(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     awaited = record.state == PoolState.STRANDED and not moves_itself(record, view)
     if record.state not in RESTING and not awaited:
-        hint = {PoolState.HELD: "release it first", PoolState.STRANDED: "it moves by itself once a gateway is ready"}
+        hint = {PoolState.HELD: "release it first", PoolState.STRANDED: "it fails over once a gateway is ready"}
         return refuse(
             f"pool {record.name} is {record.state}: {hint.get(PoolState(record.state), 'wait for it to settle')}"
         )
-    # From a dead gateway an order may go wherever a failover would: a lame one is better than none.
+    # If the owner is dead, allow every target that automatic failover would, including degraded ones.
     ready = (answering if awaited else candidates)(record, view, (record.owner,))
     if request.target == record.owner:
         return refuse(f"pool {record.name} is on {record.owner} already")
     if request.target is not None and request.target not in view.gateways:
         return refuse(f"no gateway {request.target}; there are: {few(view.gateways)}")
     if request.target is not None and request.target not in ready:
-        lacking = ", ".join(view.gateways[request.target].not_ready)
-        return refuse(f"{request.target} is not ready: {lacking or view.gateways[request.target].judgement}")
+        reasons = ", ".join(view.gateways[request.target].not_ready)
+        return refuse(f"{request.target} is not ready: {reasons or view.gateways[request.target].judgement}")
     if not ready:
         return refuse(f"no other gateway is ready to take pool {record.name}; see 'bgplb status'")
     target = request.target or ready[0]
@@ -114,33 +121,40 @@ def _gateway(request: Request, known: Knowledge) -> Decision:
     if request.verb == "gateway-drain":
         drain = GatewayDrain(request.subject, request.reason, request.by)
         owned = few((r.name for r in known.pools.values() if r.owner == request.subject), "no pool")
-        answer = f"gateway {request.subject} gets no pool any more; it has {owned} to hand over"
+        answer = f"gateway {request.subject} takes no new pools; it has {owned} to hand over"
         return Decision(True, answer, writes=() if drained else (Write(place, drain),))
+    cordon = next(filter(None, (group.cordoned.get(request.subject) for group in known.groups().values())), "")
+    if cordon:
+        answer = f"gateway {request.subject} stays drained while {cordon}"
+        return Decision(True, answer, writes=(Write(place, None),)) if drained else refuse(answer)
     if not drained:
         return refuse(f"gateway {request.subject} is not drained")
     return Decision(True, f"gateway {request.subject} may carry pools again", writes=(Write(place, None),))
 
 
 def _silence(request: Request, known: Knowledge) -> Decision:
-    """A drill: the gateway plays dead. Only where all of its pools have somebody to go to."""
+    """Accept a request to simulate a gateway's failure, provided it carries pools, all healthy and with a standby."""
     gateway = request.subject
     carried = [record for record in known.pools.values() if gateway in (record.owner, record.target)]
     if not carried:
-        return refuse(f"gateway {gateway} carries no pool: there would be nothing to see")
+        return refuse(f"gateway {gateway} carries no pool, so a drill would test nothing")
     for record in carried:
         if record.state != PoolState.ACTIVE_HEALTHY or record.standby is None:
             state = "has no standby" if record.state == PoolState.ACTIVE_HEALTHY else f"is {record.state}"
             if any(condition.type == MANUAL for condition in record.conditions):
-                state = "moves by order only (failover: Manual)"
-            return refuse(f"pool {record.name} {state}: it would be lost; see 'bgplb status'")
+                state = "has no automatic failover (failover: Manual)"
+            return refuse(f"pool {record.name} {state}: a drill would cause an outage; see 'bgplb status'")
     place = DesiredPlace("node", gateway, "drill", "silence")
     names, seconds = few(record.name for record in carried), SILENT_MS // 1000
-    answer = f"gateway {gateway} plays dead for {seconds} s; it has {names}"
+    answer = f"gateway {gateway} simulates a failure for {seconds} s; it carries {names}"
     return Decision(True, answer, writes=(Write(place, Silence(SILENT_MS)),))
 
 
 def _reassign(request: Request, known: Knowledge) -> Decision:
-    """Another way out for a policy: the one thing that changes what it was given once."""
+    """Accept or reject an operator's request to move an egress policy to another NetworkGateway.
+
+    Such a request is the only way to change an existing assignment.
+    """
     policies, gateways = known.egress_policies(), known.network_gateways()
     policy, shown = policies.get(request.subject), request.subject.replace(".", "/", 1)
     if policy is None:
@@ -148,11 +162,27 @@ def _reassign(request: Request, known: Knowledge) -> Decision:
     if request.target is None or request.target not in gateways:
         return refuse(f"no NetworkGateway {request.target}; there are: {few(gateways)}")
     if request.target == policy.gateway:
-        return refuse(f"policy {shown} leaves by {request.target} already")
-    place = SpecPlace(EGRESS_POLICY_KIND, policy.name)
-    write = Write(place, replace(policy, gateway=request.target, places={}))
+        return refuse(f"policy {shown} is already assigned to {request.target}")
+    if policy.state == PolicyState.TERMINATING:
+        return refuse(f"policy {shown} is being deleted")
+    trigger = Trigger(PolicyEvent.REASSIGNED, _cause(request), request.target)
+    write = egress.transition(known, policy, trigger, request.at_ms)
     before = f" instead of {policy.gateway}: its connections break" if policy.gateway else ""
-    return Decision(True, f"policy {shown} leaves by {request.target}{before}", writes=(write,))
+    return Decision(True, f"policy {shown} is assigned to {request.target}{before}", writes=(write,))
+
+
+def _forget(request: Request, known: Knowledge) -> Decision:
+    """Accept or reject an operator's request to remove a decommissioned compute node from all egress policies."""
+    node = request.subject
+    if node in known.attachments:
+        return refuse(f"node {node} still reports; remove its attachments from egress.tenants instead")
+    policies = known.egress_policies().values()
+    affected = [p for p in policies if node in p.places or any(each.node == node for each in p.retired)]
+    if not affected:
+        return refuse(f"no policy has a route on {node}; see 'bgplb egress status'")
+    trigger = Trigger(PolicyEvent.NODE_FORGOTTEN, f"{node}: {_cause(request)}", node)
+    writes = tuple(egress.transition(known, each, trigger, request.at_ms) for each in affected[:_FORGET_BATCH])
+    return Decision(True, f"node {node} is removed from all policies", writes=writes, more=len(affected) > len(writes))
 
 
 def _cause(request: Request) -> str:

@@ -1,4 +1,4 @@
-"""Batches: writes of the leader that belong together."""
+"""Atomic batches of the leader's writes."""
 
 from dataclasses import dataclass
 
@@ -8,10 +8,10 @@ from fsm.places import CounterPlace, MachineId, MachinePlace
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Writes that belong together: all are in one transaction or none is in etcd.
+    """Writes that are committed atomically.
 
-    `machine` is the one whose record they continue, which must still be at `base_revision` (0: absent); None for
-    writes that continue no record. `more`: what follows for that machine did not fit; look at it again.
+    `machine` is the state machine being updated, if any; its record must still be at `base_revision` (0 if absent).
+    `more` means that some writes did not fit, so the state machine must be reconciled again.
     """
 
     writes: tuple[Write, ...]
@@ -20,14 +20,16 @@ class Batch:
     epoch: int = 0
     seq: int = 0
     more: bool = False
+    unchanged: tuple[tuple[str, int], ...] = ()
+    """Other keys that must still be at these revisions (0: absent)."""
 
     @property
     def last_number(self) -> int:
-        """The highest number that it takes, those of plans included; 0 if it takes none."""
+        """The highest epoch (ownership version) that the batch allocates or reserves for failovers; 0 if none."""
         taken = (write.value for write in self.writes if write.place == CounterPlace())
         return max((number for number in taken if isinstance(number, int)), default=0)
 
     @property
     def forgets(self) -> bool:
-        """Whether a machine's record goes with it."""
+        """Whether the batch deletes a state machine's record."""
         return any(isinstance(write.place, MachinePlace) and write.value is None for write in self.writes)

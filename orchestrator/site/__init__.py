@@ -1,1 +1,1 @@
-"""A site: its description, one file for each machine made from it, and what such a file puts in place there."""
+"""Site setup: the site file's schema, the host bundles generated from it, and their installation."""

@@ -1,4 +1,4 @@
-"""Description of a site, as an operator writes it: machines with their addresses, and people."""
+"""Schema of site.yaml: the hosts of an installation and its operators."""
 
 from collections.abc import Sequence
 from typing import Annotated, Self
@@ -8,55 +8,78 @@ from pydantic import Field, model_validator
 from orchestrator.config.node_agent import Lan
 from orchestrator.config.problems import refuse, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE, IpAddress, Section
+from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
 
 Name = Annotated[str, Field(pattern=DNS_LABEL)]
+JOIN_PORT = 7443
 MOST_MEMBERS = 7
-"""More make etcd slower and no safer."""
+"""Maximum size of the etcd cluster. More members make it slower without a useful gain in availability."""
 
 
 class Decider(Section):
-    """A machine with a member of etcd and an orchestrator."""
+    """A control plane host, which runs an etcd member and an orchestrator."""
 
-    name: Name = setting(..., "Name of the machine and its orchestrator", allowed=NAME_RULE)
+    name: Name = setting(..., "Name of the host and its orchestrator", allowed=NAME_RULE)
     address: IpAddress = setting(
-        ..., "Where all others reach its etcd: TCP ports 2379 and 2380", allowed="an IPv4 or IPv6 address"
+        ..., "Address of its etcd member (TCP ports 2379 and 2380)", allowed="an IPv4 or IPv6 address"
     )
+    endpoint: Endpoint | None = setting(
+        None, "Where other hosts reach it, if not at `address`, as behind 1:1 NAT", allowed=ENDPOINT_RULE
+    )
+
+    @property
+    def public(self) -> str:
+        """The IP address or host name at which other hosts reach this one."""
+        return self.endpoint or self.address
 
 
 class Gateway(Lan):
-    """A gateway, and its place on the cluster LAN."""
+    """A gateway and its cluster LAN settings."""
 
     name: str = setting(
-        ..., "Name of the machine and its node agent", allowed=NODE_NAME_RULE, pattern=NODE_NAME, max_length=63
+        ..., "Name of the host and its node agent", allowed=NODE_NAME_RULE, pattern=NODE_NAME, max_length=63
     )
 
 
 class Operator(Section):
-    """A person who uses the other commands, and where."""
+    """A CLI user and the host that gets their credentials."""
 
-    name: Name = setting(..., "Name of the person", allowed=NAME_RULE)
-    machine: Name = setting(..., "The orchestrator that the person works on", allowed="one of the orchestrators")
+    name: Name = setting(..., "Operator name", allowed=NAME_RULE)
+    machine: Name = setting(..., "Host that gets the operator's credentials", allowed="one of the orchestrators")
+
+
+class Join(Section):
+    """The endpoint at which gateways join by token."""
+
+    host: Name = setting(
+        ...,
+        "Host that ran `bgplb init`; it reads the manifest folder directly",
+        allowed="one of the orchestrators",
+        example="orch-1",
+    )
+    port: int = setting(JOIN_PORT, "TCP port for joining and renewal", allowed="1 to 65535", ge=1, le=65535)
+    group: Name = setting("default", "EdgeGateway that new gateways are added to", allowed=NAME_RULE)
 
 
 class Site(Section):
-    """All machines of an installation, and who works with them."""
+    """The hosts and operators of an installation."""
 
     orchestrators: Annotated[tuple[Decider, ...], Field(strict=False)] = setting(
         ...,
-        "Machines that decide. Three outlive the loss of one, five that of two",
+        "Control plane hosts. Three tolerate one failure, five tolerate two. Each may also be an edge or a gateway",
         allowed=f"a list of 1, 3, 5 or {MOST_MEMBERS} machines with name and address",
         example=[{"name": f"orch-{number}", "address": f"10.99.0.1{number}"} for number in (1, 2, 3)],
         max_length=MOST_MEMBERS,
     )
     edges: Annotated[tuple[Name, ...], Field(strict=False)] = setting(
         ...,
-        "Edges, by the names that the manifests give them",
+        "Edges, named as in the manifests",
         allowed=f"a list of names, each {NAME_RULE}",
         example=["edge-1"],
     )
     gateways: Annotated[tuple[Gateway, ...], Field(strict=False)] = setting(
         ...,
-        "Gateways, by the names that the manifests give them",
+        "Gateways, named as in the manifests",
         allowed="a list of machines with name, address and targets",
         example=[
             {"name": f"gw-{letter}", "address": f"10.10.0.1{number}", "targets": ["10.10.0.21"]}
@@ -65,45 +88,51 @@ class Site(Section):
     )
     operators: Annotated[tuple[Operator, ...], Field(strict=False)] = setting(
         (),
-        "People, one for each orchestrator at most",
-        allowed="a list of people with name and machine",
+        "CLI users, at most one per orchestrator",
+        allowed="a list of operators with name and machine",
         example=[{"name": "alice", "machine": "orch-1"}],
     )
     manifests: str = setting(
         "manifests",
-        "Folder of the manifests; a relative path begins beside this file",
+        "Folder of the manifests; may be relative to this file",
         allowed="the path of a folder",
         min_length=1,
     )
+    join: Join | None = setting(None, "Joining by token; `bgplb init` writes this", allowed="a mapping with host")
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
-        broken = []
+    def _check_consistency(self) -> Self:
+        errors = []
         if len(self.orchestrators) % 2 == 0:
-            broken.append(
-                ("orchestrators", "an odd number of machines: one more is no safer, and one more that can fail")
-            )
-        deciding = [each.name for each in self.orchestrators]
+            errors.append(("orchestrators", "an odd number of machines: an even number adds no fault tolerance"))
+        orchestrators = [each.name for each in self.orchestrators]
+        names = {f"orchestrators.{index}.name": name for index, name in enumerate(orchestrators)}
+        errors += _duplicates(names, "a unique name")
         machines = {
-            **{f"orchestrators.{index}.name": name for index, name in enumerate(deciding)},
             **{f"edges.{index}": name for index, name in enumerate(self.edges)},
             **{f"gateways.{index}.name": each.name for index, each in enumerate(self.gateways)},
         }
-        broken += _twice(machines, "another name: each machine has its own")
+        errors += _duplicates(machines, "a unique name: a host is either one edge or one gateway")
         addresses = {f"orchestrators.{index}.address": each.address for index, each in enumerate(self.orchestrators)}
-        broken += _twice(addresses, "another address: each machine has its own")
+        errors += _duplicates(addresses, "a unique address")
         addresses = {f"gateways.{index}.address": each.address for index, each in enumerate(self.gateways)}
-        broken += _twice(addresses, "another address: each machine has its own")
-        places = {f"operators.{index}.machine": each.machine for index, each in enumerate(self.operators)}
-        broken += [(field, f"one of {', '.join(deciding)}") for field, name in places.items() if name not in deciding]
-        broken += _twice(places, "another machine: cli.yaml there is one person's")
+        errors += _duplicates(addresses, "a unique address")
+        operator_hosts = {f"operators.{index}.machine": each.machine for index, each in enumerate(self.operators)}
+        errors += [
+            (field, f"one of {', '.join(orchestrators)}")
+            for field, name in operator_hosts.items()
+            if name not in orchestrators
+        ]
+        errors += _duplicates(operator_hosts, "another machine: each holds one operator's cli.yaml")
         names = {f"operators.{index}.name": each.name for index, each in enumerate(self.operators)}
-        broken += _twice(names, "another name: this person is in the list already")
-        refuse(broken)
+        errors += _duplicates(names, "a unique name")
+        if self.join is not None and self.join.host not in orchestrators:
+            errors.append(("join.host", f"one of {', '.join(orchestrators)}"))
+        refuse(errors)
         return self
 
 
-def _twice(values: dict[str, str], allowed: str) -> Sequence[tuple[str, str]]:
-    """Fields whose value another one before them has."""
+def _duplicates(values: dict[str, str], allowed: str) -> Sequence[tuple[str, str]]:
+    """Return (field path, error message `allowed`) for each field in `values` that repeats an earlier field's value."""
     seen = list(values.values())
     return [(field, allowed) for index, (field, value) in enumerate(values.items()) if value in seen[:index]]

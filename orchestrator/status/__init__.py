@@ -1,1 +1,1 @@
-"""Views of the store, and the verdict on them."""
+"""Builds the site status, its health summary, the failover history and the status web page from the data in etcd."""

@@ -1,7 +1,7 @@
-"""The live page: one file of HTML, and the status that it asks for each second.
+"""Serves the live status web page: one HTML file, and the status JSON that it polls every second.
 
-Texts of strangers end in a browser here. So the page puts them in as text only, and the browser is told to run nothing
-but the page's own script, to take no text for HTML, and to ask nobody else.
+The status contains untrusted strings. The page inserts them only as text, and its Content-Security-Policy forbids other
+scripts, HTML injection and requests to other origins.
 """
 
 import gzip
@@ -21,11 +21,11 @@ from fsm.places import MachineId
 from fsm.ports import Clock
 from fsm.records import PoolRecord
 from orchestrator.daemon.clock import iso
-from orchestrator.daemon.fresh import Fresh
 from orchestrator.daemon.http import TEXT, Reply
-from orchestrator.status.reading import Reader
-from orchestrator.status.stories import summaries
-from orchestrator.status.verdict import lost_pools, trouble, verdict
+from orchestrator.daemon.response_cache import Fresh
+from orchestrator.status.history import summaries
+from orchestrator.status.records import Reader
+from orchestrator.status.verdict import lost_pools, trouble, unconfirmed_pools, verdict
 from orchestrator.status.view import stories
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import KeyValue
@@ -34,13 +34,13 @@ Json = dict[str, Any]
 
 FILE = Path(__file__).with_name("page.html")
 STORIES = 50
-"""Moves and orders that are told of: the page shows ten, and those of many pools at once as one."""
+"""Number of history items sent. The page shows ten rows, but merges simultaneous moves of many pools into one."""
 DATA = "/status.json"
-ANOTHER_NAME = b"The page is opened by an address, by a name without a dot, or by one of http.page_names.\n"
+ANOTHER_NAME = b"Host not allowed. Use an IP address, a name without a dot, or a name in http.page_names.\n"
 
 
 class Past:
-    """The newest moves and orders of all machines together, as in `bgplb history -o json`."""
+    """Cache of the latest moves, failover pauses and deletions across all pools, as in `bgplb history -o json`."""
 
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
@@ -48,35 +48,39 @@ class Past:
         self._stories: list[Json] = []
 
     def stories(self, items: Mapping[str, KeyValue], records: Iterable[PoolRecord]) -> list[Json]:
-        """Oldest first. They are read again only when something has happened, and only of whom it happened to last."""
+        """Summarise the latest pool moves, failover pauses and deletions in the etcd snapshot `items`, oldest first.
+
+        The result is cached until a pool changes. Only the histories of the most recently changed pools are read.
+        """
         last = nlargest(STORIES, records, key=lambda record: record.since_ms)
         seen = [(record.id, record.since_ms, record.seq) for record in last]
         if seen != self._seen:
             reader = Reader(items, self._keys)
-            newest_first = merge(*(_told(reader, record) for record in last), key=_revision, reverse=True)
+            newest_first = merge(*(_dump_entries(reader, record) for record in last), key=_revision, reverse=True)
             self._stories, self._seen = summaries(islice(newest_first, STORIES)), seen
         return self._stories
 
 
-def _told(reader: Reader, record: PoolRecord) -> Iterator[Json]:
-    """Each move and order like a machine of a dump that has only this in its history."""
+def _dump_entries(reader: Reader, record: PoolRecord) -> Iterator[Json]:
+    """Yield {"name": pool name, "history": transitions} for each move or failover pause of a pool, newest first."""
     return ({"name": record.name, "history": story} for story in stories(reader, record))
 
 
-def _revision(told: Json) -> int:
-    return int(told["history"][0]["revision"])
+def _revision(entry: Json) -> int:
+    return int(entry["history"][0]["revision"])
 
 
 def told(status: Json, happened: list[Json], by: str, now_ms: int) -> bytes:
-    """A status as `bgplb status -o json` gives it, and what else the page shows: JSON, compressed.
+    """Encode the page's data as gzipped JSON: `bgplb status -o json` plus history and display hints.
 
-    `told_by` is the orchestrator that says all this, and `at` its time.
+    `told_by` in the result names the orchestrator that serves it, and `at` is that host's time.
     """
     found = {
         **status,
         "verdict": verdict(status),
         "stories": happened,
         "lost": lost_pools(status),
+        "unconfirmed": list(unconfirmed_pools(status)),
         "troubles": {gateway["name"]: why for gateway in status["gateways"] if (why := trouble(gateway))},
         "told_by": by,
         "at": iso(now_ms),
@@ -85,30 +89,33 @@ def told(status: Json, happened: list[Json], by: str, now_ms: int) -> bytes:
 
 
 class LivePage:
-    """The page and its data, for the HTTP server. `tell` gives what `told` does; `names` are the page's own ones."""
+    """HTTP handler for the live status page.
+
+    `tell` produces the gzipped status JSON, and `names` lists additional names to accept in the Host header.
+    """
 
     def __init__(self, tell: Callable[[], Awaitable[bytes]], names: Collection[str], clock: Clock) -> None:
-        self._told, self._names = Fresh(tell, clock), names
+        self._data, self._names = Fresh(tell, clock), names
         self._html = FILE.read_bytes()
         self._fields = {**PRIVATE, "Content-Security-Policy": policy(self._html.decode())}
 
     async def reply(self, path: str, fields: Mapping[str, str]) -> Reply | None:
-        """The page, its data, or None for another path."""
+        """Answer an HTTP request for the status page or its JSON, given the headers. Return None for other paths."""
         if path not in ("/", DATA):
             return None
-        if not self._is_ours(fields.get("host", "")):
+        if not self._is_allowed_host(fields.get("host", "")):
             return Reply(421, TEXT, ANOTHER_NAME)
         if path == "/":
             return Reply(200, "text/html; charset=utf-8", self._html, self._fields)
-        data = await self._told.text()
+        data = await self._data.text()
         if "gzip" in fields.get("accept-encoding", ""):
             return Reply(200, "application/json", data, {**PRIVATE, "Content-Encoding": "gzip"})
         return Reply(200, "application/json", gzip.decompress(data), PRIVATE)
 
-    def _is_ours(self, host: str) -> bool:
-        """Whether no stranger's site can have this name.
+    def _is_allowed_host(self, host: str) -> bool:
+        """Check the Host header to prevent DNS rebinding.
 
-        He may let a name of his own point to our address, and his page in an operator's browser could then read ours.
+        An attacker could point their own domain at this address and read the status through an operator's browser.
         """
         name = re.sub(r":\d*$", "", host).lower()
         try:
@@ -127,7 +134,7 @@ PRIVATE = {
 
 
 def policy(html: str) -> str:
-    """The Content-Security-Policy: this very script and style, questions to this very server, and nothing else."""
+    """Build a Content-Security-Policy that allows only the page's inline script and style, and same-origin requests."""
     allowed = [f"{kind}-src 'sha256-{_digest(html, kind)}'" for kind in ("script", "style")]
     never = ["default-src 'none'", "base-uri 'none'", "form-action 'none'", "frame-ancestors 'none'"]
     as_text = ["require-trusted-types-for 'script'", "trusted-types 'none'"]

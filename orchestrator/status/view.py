@@ -1,7 +1,11 @@
-"""Views of the store: pure functions from its keys to the JSON of `fsm dump` and `status`, schema 1.
+"""Builds the JSON output of `bgplb fsm dump` and `bgplb status` from an etcd snapshot. No I/O.
 
-The same functions serve the command line, which reads etcd, and the admin sockets, which know their mirror. A record
-that cannot be read is left out and named under `problems`.
+The CLI reads the snapshot from etcd; a daemon's admin socket takes it from the daemon's cache. An unreadable record is
+skipped and listed under `problems`.
+
+A pool's owner is the gateway that serves its addresses. A hold is an operator's pause of a pool's failover. An epoch is
+a number that rises with each assignment of a pool to a gateway, so that stale ones can be rejected. A plan is a
+failover that the leader prepares in advance, for the edge to carry out on its own.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,19 +13,30 @@ from dataclasses import asdict
 from itertools import islice
 from typing import Any
 
-from fsm.kinds import KINDS
+from fsm.events import PoolEvent
 from fsm.listing import few, listed
-from fsm.places import MachinePlace
-from fsm.records import AgentRecord, EdgeGatewaySpec, HistoryEntry, PoolRecord, PoolSpec, Request
+from fsm.places import MachinePlace, SpecPlace
+from fsm.records import (
+    AgentRecord,
+    DeletedPool,
+    EdgeGatewaySpec,
+    EdgeReport,
+    HistoryEntry,
+    NodeReport,
+    PoolRecord,
+    PoolSpec,
+    Request,
+)
 from fsm.types import PROFILES, STALE_AFTER_MS, PoolState
 from fsm.witness import GatewayView, World, restless, view_gateway
 from orchestrator.daemon.clock import iso
-from orchestrator.status.reading import Reader
-from orchestrator.status.tenants import leaving
+from orchestrator.status.availability import Availability
+from orchestrator.status.egress import leaving, summary
+from orchestrator.status.records import Reader
+from orchestrator.store.cache import Knowledge
 from orchestrator.store.election import ROLE
 from orchestrator.store.generation import Meta
-from orchestrator.store.keys import Keys
-from orchestrator.store.knowledge import Knowledge
+from orchestrator.store.keys import DELETED_POOL_KIND, Keys
 from orchestrator.store.port import Change, KeyValue
 
 SCHEMA = 1
@@ -30,10 +45,10 @@ Json = dict[str, Any]
 
 
 def known_from(earlier: Mapping[str, KeyValue], later: Mapping[str, KeyValue], keys: Keys) -> Knowledge:
-    """Knowledge from two looks at the store that lie the stale time apart, the later one at second 0.
+    """Decode two etcd snapshots, taken STALE_AFTER_MS apart, into a cache that shows which agents are alive.
 
-    So an agent whose heartbeat was written in between is fresh, one whose heartbeat was not is stale, and one that has
-    none is expired. Only the store's revisions count: no clock of another host does.
+    `later` is at time 0 on the cache's clock. An agent is fresh if its heartbeat changed between them, stale if it did
+    not, and expired if it has none. This relies only on etcd revisions, never on another host's clock.
     """
     stale_after_s = STALE_AFTER_MS / 1000
     known = Knowledge(keys, stale_after_s)
@@ -46,25 +61,32 @@ def known_from(earlier: Mapping[str, KeyValue], later: Mapping[str, KeyValue], k
 def dump(
     items: Mapping[str, KeyValue], keys: Keys, *, revision: int, age_ms: int, history: int = 0, pool: str | None = None
 ) -> Json:
-    """Every machine as it stands, with its newest `history` moves and orders, every step of them, oldest first.
+    """Return the `fsm dump` JSON: the state of all pools and egress policies in the etcd snapshot `items`.
 
-    `revision` is the store's, `age_ms` how long ago that was known to be current; `pool` picks one machine.
+    Each pool includes the transitions of its last `history` moves or failover pauses, oldest first. `revision` and
+    `age_ms` describe the snapshot. `pool` restricts the dump to one pool.
     """
     reader = Reader(items, keys)
-    found = (record for type_ in KINDS for record in reader.all(keys.below(MachinePlace, type_), PoolRecord).values())
+    found = reader.all(keys.below(MachinePlace, "pool"), PoolRecord).values()
     records = [record for record in found if pool in (None, record.name)]
     machines = [{**machine(record), "history": _history(reader, record, history)} for record in records]
     dumped: Json = {"schema": SCHEMA, "revision": revision, "age_ms": age_ms, "machines": machines}
-    dumped |= leaving(reader, pool)
+    dumped |= leaving(reader, pool, history)
     if history:
-        dumped["orders"] = _orders(reader, pool)[-history:]
+        dumped["orders"] = _requests(reader, pool)[-history:]
+        if deleted := list(_deleted_pools(reader, pool, history)):
+            dumped["deleted"] = deleted
     if reader.problems:
         dumped["problems"] = listed(reader.problems)
+        dumped |= _unreadable_pools(items, keys, pool)
     return dumped
 
 
 def machine(record: PoolRecord) -> Json:
-    """One machine without its history. `deadline` is in seconds on the clock of `leader`, comparable with no other."""
+    """Serialise a pool's state machine for `fsm dump`, without its history.
+
+    `deadline` in the result is in seconds on the monotonic clock of the orchestrator named in `leader`.
+    """
     return {
         "type": record.type,
         "name": record.name,
@@ -86,18 +108,24 @@ def machine(record: PoolRecord) -> Json:
 
 
 def edges_of(record: PoolRecord) -> Json:
-    """Acknowledgement of each edge for a pool: installed, withdrawn, pending, removed, or unknown."""
+    """Return the pool's owner, epoch (ownership version) and route status as acknowledged by each edge.
+
+    The route status, `phase`, is installed, withdrawn, pending, removed or unknown.
+    """
     return {
         name: {"epoch": view.epoch, "owner": view.owner, "phase": view.phase}
         for name, view in sorted(record.edges.items())
     }
 
 
-def _orders(reader: Reader, pool: str | None) -> list[Json]:
-    """Orders of operators and their answers, oldest first; of one pool those that name it, or a gateway."""
+def _requests(reader: Reader, pool: str | None) -> list[Json]:
+    """Return the operator requests stored in etcd, with the leader's replies, oldest first.
+
+    If `pool` is given, the result has only the requests about that pool and all gateway requests, such as drains.
+    """
     prefix = reader.keys.requests_prefix
     requests = reader.all(prefix, Request)
-    asked = [requests[id_] for id_ in sorted(requests, key=lambda id_: reader.items[prefix + id_].create_revision)]
+    ordered = [requests[id_] for id_ in sorted(requests, key=lambda id_: reader.items[prefix + id_].create_revision)]
     return [
         {
             "at": iso(request.at_ms),
@@ -109,7 +137,7 @@ def _orders(reader: Reader, pool: str | None) -> list[Json]:
             "accepted": request.accepted,
             "answer": request.answer,
         }
-        for request in asked
+        for request in ordered
         if pool is None or request.subject == pool or request.verb.startswith("gateway-")
     ]
 
@@ -118,20 +146,36 @@ AT_REST = frozenset({PoolState.PENDING, PoolState.ACTIVE_HEALTHY, PoolState.IDLE
 
 
 def _begins(entry: HistoryEntry) -> bool:
-    """Whether something begins here, a move or a hold: only there the cause of all that follows is told."""
+    """Return whether `entry` is the first transition of a pool's move, failover pause or deletion.
+
+    That transition records the cause of the whole sequence.
+    """
+    if entry.event == PoolEvent.DELETE_REQUESTED:
+        return True  # also in the middle of a move
     return entry.from_state in AT_REST and entry.to_state != entry.from_state
 
 
 def _history(reader: Reader, record: PoolRecord, limit: int) -> list[Json]:
-    """The newest `limit` moves and orders, whole."""
+    """Return all state transitions of a pool's last `limit` moves or failover pauses, oldest first."""
     newest = list(islice(stories(reader, record), limit))
     return [entry for story in reversed(newest) for entry in story]
 
 
-def stories(reader: Reader, record: PoolRecord) -> Iterator[list[Json]]:
-    """Moves and orders of a machine, the newest first, each with its steps, oldest first.
+def _deleted_pools(reader: Reader, pool: str | None, limit: int) -> Iterator[Json]:
+    """Yield the histories of deleted pools, or only those of the pools that were named `pool`."""
+    prefix = reader.keys.below(SpecPlace, DELETED_POOL_KIND)
+    for key, tombstone in reader.all(prefix, DeletedPool).items():
+        if pool in (None, tombstone.name):
+            entries = _history(reader, PoolRecord(tombstone.name, PoolState.TERMINATING, seq=tombstone.seq), limit)
+            # Later entries belong to a pool that an earlier version recreated during a rollback.
+            own = [entry for entry in entries if entry["revision"] <= reader.items[prefix + key].mod_revision]
+            yield {"type": "pool", "name": tombstone.name, "kept_until": iso(tombstone.expires_ms), "history": own}
 
-    The ring is written in order of `seq`: there is no need to look at all keys.
+
+def stories(reader: Reader, record: PoolRecord) -> Iterator[list[Json]]:
+    """Yield a pool's moves and failover pauses, newest first, each as a chronological list of transitions.
+
+    History keys are numbered by `seq`, so no key scan is needed.
     """
     steps: list[Json] = []
     for seq in range(record.seq, -1, -1):
@@ -151,9 +195,9 @@ def stories(reader: Reader, record: PoolRecord) -> Iterator[list[Json]]:
 
 
 def history_entry(entry: HistoryEntry, revision: int) -> Json:
-    """One transition; `revision` is the one at which etcd took it, read back from the key.
+    """Serialise one transition. `revision` is the etcd revision that stored it.
 
-    `begins`: with it a move or an order begins, and its cause is that of all that follows.
+    `begins` marks the first transition of a move or failover pause, whose cause applies to those that follow.
     """
     return {
         "seq": entry.seq,
@@ -182,23 +226,27 @@ def status(
     age_ms: int,
     problems: Iterable[str] = (),
 ) -> Json:
-    """Pools, gateways and edges in short, as an operator wants them first.
+    """Return the `bgplb status` JSON for the pools, gateways, edges and daemons in the etcd snapshot `items`.
 
-    `known` is what the keys in `items` say, and `now_s` the instant on its clock up to which agents were heard.
-    `problems` are those that the store does not know, such as manifests that the leader refuses.
+    `known` is the decoded form of `items`, and `now_s` the time on its clock up to which it is current. `problems` adds
+    errors that are not in the store, such as rejected manifests.
     """
     reader, notes, world = Reader(items, keys), known.notes(), known.world(now_s)
     groups, specs = sorted(known.groups().values(), key=lambda group: group.name), known.pool_specs()
-    records = dict(sorted(known.pools.items()))
+    records, availability = dict(sorted(known.pools.items())), Availability(known, world)
     found: Json = {
         "schema": SCHEMA,
         "store": {"revision": revision, "age_ms": age_ms, "generation": _generation(reader)},
         "leader": _leader(reader),
         "orchestrators": _orchestrators(known, now_s),
         "agents": [_agent(agent, known, now_s) for _, agent in sorted(known.agents.items())],
-        "pools": [_pool(record, specs.get(name), known.groups()) for name, record in records.items()],
+        "pools": [
+            _pool(record, specs.get(name), known.groups()) | availability.of_pool(record)
+            for name, record in records.items()
+        ],
         "gateways": [
             _gateway(restless(seen) if name in notes.restless and seen.usable else seen, group, world, records)
+            | {"unproven": availability.unproven(seen, group)}
             for group in groups
             for name in sorted(group.gateways)
             for seen in (view_gateway(name, group, world),)
@@ -206,41 +254,40 @@ def status(
         "edges": [
             _edge(edge.name, group, world) for group in groups for edge in sorted(group.edges, key=lambda e: e.name)
         ],
-        "tenants": _tenants(known),
+        "tenants": summary(known),
     }
-    told = [*problems, *reader.problems, *known.problems.values(), *notes.problems]
+    all_problems = [*problems, *reader.problems, *known.problems.values(), *notes.problems]
     refusing = ((role, name, agent.refuses) for (role, name), agent in sorted(known.agents.items()) if agent.refuses)
-    told += [f"{role} {name} does not obey this store: {why}" for role, name, why in refusing]
+    all_problems += [f"{role} {name} rejects this store: {why}" for role, name, why in refusing]
     reports = ((name, world.node_reports.get(name)) for name in sorted(world.nodes))
-    told += [f"gateway {name}: {problem}" for name, report in reports if report for problem in report.problems]
-    if waiting := specs.keys() - records.keys():
-        told.append(f"accepted and not yet taken up by a leader: pool {few(waiting)}")
-    if told:
-        found["problems"] = listed(told)
+    all_problems += [f"gateway {name}: {problem}" for name, report in reports if report for problem in report.problems]
+    found |= _unreadable_pools({key: items[key] for key in known.problems if key in items}, keys)
+    if waiting := specs.keys() - records.keys() - set(found.get("unreadable_pools", ())):
+        all_problems.append(f"accepted, waiting for a leader: pool {few(waiting)}")
+    if all_problems:
+        found["problems"] = listed(all_problems)
     return found
 
 
-def _tenants(known: Knowledge) -> Json:
-    """Egress policies: how many there are, and which of them let nobody out. Whether a way out works, its pool says."""
-    policies = {name.replace(".", "/", 1): policy for name, policy in sorted(known.egress_policies().items())}
-    return {
-        "policies": len(policies),
-        "no_way_out": [name for name, policy in policies.items() if not policy.gateway],
-        "no_node": [name for name, policy in policies.items() if policy.gateway and not policy.places],
-    }
+def _unreadable_pools(items: Mapping[str, KeyValue], keys: Keys, pool: str | None = None) -> Json:
+    """Return `unreadable_pools`, the names of the pools whose record cannot be decoded, if there are any."""
+    reader, prefix = Reader(items, keys), keys.below(MachinePlace, "pool")
+    stored = {key.removeprefix(prefix) for key in items if key.startswith(prefix)}
+    names = sorted(name for name in stored - reader.all(prefix, PoolRecord).keys() if pool in (None, name))
+    return {"unreadable_pools": names} if names else {}
 
 
 def _orchestrators(known: Knowledge, now_s: float) -> list[Json]:
-    """Orchestrators, those included that have gone without being taken away."""
-    there = {name: 0 for role, name in known.agents if role == ROLE}
+    """List orchestrators, including those that disappeared without being removed by an operator."""
+    registered = {name: 0 for role, name in known.agents if role == ROLE}
     return [
         {"name": name, "agent": str(known.sight(ROLE, name, now_s).heartbeat), "gone_since": iso(since_ms)}
-        for name, since_ms in sorted({**known.notes().orchestrators, **there}.items())
+        for name, since_ms in sorted({**known.notes().orchestrators, **registered}.items())
     ]
 
 
 def _agent(agent: AgentRecord, known: Knowledge, now_s: float) -> Json:
-    """A daemon that is registered, of whatever role. `manifests` is a digest of what an orchestrator's folder says."""
+    """Return a daemon's status JSON: role, name, liveness, version, certificate expiry and digest of its manifests."""
     return {
         "role": agent.role,
         "name": agent.name,
@@ -268,11 +315,16 @@ def _pool(record: PoolRecord, spec: PoolSpec | None, groups: Mapping[str, EdgeGa
         "edges": edges_of(record),
         "last_move": last_move(record, group),
         "superseded": superseded(record),
+        **({"port_mappings": list(map(asdict, spec.port_mappings))} if spec and spec.port_mappings else {}),
+        **({"forwards": list(map(asdict, spec.forwards))} if spec and spec.forwards else {}),
     }
 
 
 def last_move(record: PoolRecord, group: EdgeGatewaySpec | None) -> Json | None:
-    """The last move, with the outage as far as the probes can tell it: plus or minus one probe interval."""
+    """Serialise a pool's most recent move between gateways, or return None if none is recorded.
+
+    The outage estimate in the result is accurate to one probe interval.
+    """
     if not record.last_move:
         return None
     move: Json = dict(record.last_move)
@@ -283,7 +335,10 @@ def last_move(record: PoolRecord, group: EdgeGatewaySpec | None) -> Json | None:
 
 
 def superseded(record: PoolRecord) -> Json | None:
-    """The last plan that an edge carried out while the record was beyond it already; None if there never was one."""
+    """Return as JSON the pool's last failover that conflicted with a newer decision of the leader, or None.
+
+    This happens when an edge moves the pool to a standby on its own before the leader's newer assignment reaches it.
+    """
     if not record.superseded:
         return None
     found: Json = dict(record.superseded)
@@ -301,10 +356,12 @@ def _gateway(view: GatewayView, group: EdgeGatewaySpec, world: World, records: M
         "session": view.evidence.get("session", "unseen"),
         "probe": view.evidence.get("probe", "unseen"),
         "judgement": str(view.judgement),
-        "edges": {edge: str(word) for edge, word in view.by_edge.items()},
+        "edges": {edge: str(health) for edge, health in view.by_edge.items()},
         "evidence": dict(view.evidence),
         "drained": view.drained,
         "leaving": view.leaving,
+        "faults": _faults(world.node_reports.get(view.name)),
+        "conntrack_sync": view.sync and {"peers": dict(view.sync.peers), "unencrypted": list(view.sync.unencrypted)},
         "carries": sorted(name for name, record in records.items() if record.owner == view.name),
     }
 
@@ -319,11 +376,17 @@ def _edge(name: str, group: EdgeGatewaySpec, world: World) -> Json:
         "highest_epoch": report.highest_epoch if report is not None else None,
         "gateways": {},
         "problems": list(report.problems) if report is not None else ["no report from its agent"],
+        "faults": _faults(report),
+        "paths": {gateway: asdict(path) for gateway, path in sorted(report.paths.items())} if report else {},
     }
     if report is not None:
-        for gateway, witness in sorted(report.gateways.items()):
-            found["gateways"][gateway] = asdict(witness)
+        for gateway, observation in sorted(report.gateways.items()):
+            found["gateways"][gateway] = asdict(observation)
     return found
+
+
+def _faults(report: EdgeReport | NodeReport | None) -> list[Json]:
+    return [{**asdict(fault), "prefixes": list(fault.prefixes)} for fault in report.faults] if report else []
 
 
 def _generation(reader: Reader) -> str | None:

@@ -1,1 +1,1 @@
-"""The store: etcd behind a small port, and what every user of it needs: keys, mirror, lease, heartbeat, election."""
+"""etcd access: the `Store` protocol and its client, key layout, watch cache, leases, heartbeats and election."""

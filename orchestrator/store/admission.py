@@ -1,16 +1,19 @@
-"""The gate for what others write into the store: the leader, the views and the commands read through it alone.
+"""Validation of records read from etcd. The leader, the status views and the CLI all read through `admit`.
 
-Who speaks is told by the key, since etcd's roles confine everybody to keys of his own (`orchestrator.store.auth`). What
-a value says of its own name, role or id counts for nothing, and has to agree with the key. `RULES` says for each field
-what may be in it; free text is shortened, and for everything else a record that breaks a rule is left out as a whole.
+The key identifies the writer, because etcd roles confine each daemon to its own keys (`orchestrator.store.auth`). A
+name, role or id inside the value must match the key. `RULES` has a validator for each field. Free text is truncated;
+any other violation rejects the whole record.
+
+An epoch is the increasing number that the leader attaches to a routing change, so that edges reject stale ones.
 """
 
 import binascii
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from enum import StrEnum
 from functools import lru_cache
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 from fsm.places import AgentPlace, MachinePlace, Place, RequestPlace
@@ -24,10 +27,13 @@ from fsm.records import (
     Identity,
     NodePoolReport,
     NodeReport,
+    PathFault,
+    PathQuality,
     Plan,
     PoolRecord,
     Precondition,
     Request,
+    SyncReport,
 )
 from fsm.segments import LONGEST, locator
 from fsm.types import PoolState, Probe, Session
@@ -37,23 +43,23 @@ from orchestrator.store.keys import LONGEST_PART, record_at
 from orchestrator.store.records import RecordError, decode
 
 Rule = Callable[[Any], Any]
-"""Gives the value itself, or a shorter one that says the same. Raises ValueError with what is allowed."""
+"""A field validator. Returns the value, possibly truncated or normalised, or raises ValueError with what is allowed."""
 
 LATEST_MS = 253_402_300_799_999
 """The end of the year 9999."""
 HIGHEST = 2**62
-"""Above every number that is ever given out, and still one that every reader of JSON with 64 bits takes."""
+"""Upper bound for numeric fields: above any real epoch or revision, and within a signed 64-bit integer."""
 
 
 MOST_AHEAD = 10**9
-"""Numbers by which edges may be ahead of a store that was emptied or put back: more than are given out in decades."""
+"""How far an edge's epoch may be ahead of a wiped or restored store. More than is allocated in decades."""
 
 
 def believed(last: int, told: Iterable[int]) -> int:
-    """The last number given out, from what the store knows and what edges say that they were given.
+    """Return the highest epoch (sequence number of routing changes) in etcd's counter `last` or edge reports `told`.
 
-    An edge may speak the truth although the store knows less. One that does not makes the counter jump, far below its
-    end: what is more than `MOST_AHEAD` above it does not count.
+    After a restore, edges are legitimately ahead of the counter. Reports more than `MOST_AHEAD` above it are ignored,
+    so that a faulty edge cannot exhaust the epoch range.
     """
     return max(last, *(number for number in told if number <= last + MOST_AHEAD), 0)
 
@@ -62,61 +68,69 @@ def believed(last: int, told: Iterable[int]) -> int:
 
 
 def anything(value: Any) -> Any:
-    """Its type is enough."""
+    """Return a record field's value unchanged: this validator is for fields that need only the type check."""
     return value
 
 
 def text(value: str) -> str:
-    """For people; nothing is decided by it."""
+    """Return a record's free-text field truncated and escaped, so that it is safe to display."""
     return shown(value)
 
 
 def name(value: str | None) -> str | None:
-    """A name or a word that is compared with others; None where nobody is named."""
+    """Return a record's name field if it is None, or printable and not too long. Raises ValueError otherwise."""
     if value is None or (len(value) <= LONGEST_PART and value.isprintable()):
         return value
     raise ValueError(f"must be one line of at most {LONGEST_PART} characters")
 
 
 def number(value: float | None) -> float | None:
-    """A count, a revision, an epoch or a time; None where there is none."""
+    """Return a record's numeric field if it is None or from 0 to `HIGHEST`. Raises ValueError otherwise."""
     if value is None or 0 <= value <= HIGHEST:
         return value
     raise ValueError(f"must be from 0 to {HIGHEST}")
 
 
 def moment(value: float) -> float:
-    """A moment of wall time in milliseconds, which has to have a date."""
+    """Accept a Unix time in milliseconds that can be formatted as a date."""
     if 0 <= value <= LATEST_MS:
         return value
     raise ValueError(f"must be from 0 to {LATEST_MS}")
 
 
 def measured(value: float | None) -> float | None:
-    """A duration, which differences of clocks may make a little less than nothing; None where there is none."""
+    """Accept a duration, or None. Clock skew may make it slightly negative."""
     if value is None or abs(value) <= HIGHEST:
         return value
     raise ValueError(f"must be at most {HIGHEST}")
 
 
 def public_key(value: str) -> str:
-    """A public key of WireGuard; empty where there is none."""
+    """Accept a WireGuard public key, or the empty string."""
     try:
         good = not value or (len(value) == 44 and len(binascii.a2b_base64(value, strict_mode=True)) == 32)
     except ValueError:
         good = False
     if not good:
-        raise ValueError(f"{shown(value, 50)!r} is no public key: 32 bytes in base64, 44 characters")
+        raise ValueError(f"{shown(value, 50)!r} is not a public key: expected 32 bytes in base64, 44 characters")
     return value
+
+
+def certificate(value: str) -> str:
+    """Accept a conntrack sync certificate of up to 1,024 base64 characters. Only the gateways that use it parse it."""
+    with suppress(ValueError):
+        if not value or (len(value) <= 1024 and binascii.a2b_base64(value, strict_mode=True)):
+            return value
+    raise ValueError(f"{shown(value, 50)!r} is not a certificate: expected at most 1024 characters of base64")
 
 
 @lru_cache(maxsize=4096)
 def address(value: str) -> str:
-    """An address of one machine; empty where there is none."""
+    """Return a unicast host IP address in canonical form, or "" for "". Raises ValueError for anything else."""
     try:
         found = ip_address(value) if value else None
     except ValueError:
-        raise ValueError(f"{shown(value, 50)!r} is no IP address") from None
+        raise ValueError(f"{shown(value, 50)!r} is not an IP address") from None
     if found is None:
         return value
     if found.is_multicast or found.is_unspecified or found.is_loopback or found.is_reserved or "%" in value:
@@ -125,15 +139,24 @@ def address(value: str) -> str:
     return value if spelled == value else spelled
 
 
+def prefix(value: str) -> str:
+    """Accept an IPv4 or IPv6 prefix."""
+    try:
+        ip_network(value)
+    except ValueError:
+        raise ValueError(f"{shown(value, 50)!r} is not an IP prefix") from None
+    return value
+
+
 @lru_cache(maxsize=4096)
 def segment(value: str) -> str:
-    """An SRv6 segment, which the fabric routes to one node."""
+    """Accept an SRv6 segment identifier (SID)."""
     locator(f"{value}/{LONGEST}")
     return value
 
 
 def one_of(words: type[StrEnum]) -> Rule:
-    """One of the words that this version knows; None where there is none."""
+    """Build a field validator that accepts None or a value of the enum `words`."""
     known = frozenset(map(str, words))
 
     def rule(value: str | None) -> str | None:
@@ -145,44 +168,51 @@ def one_of(words: type[StrEnum]) -> Rule:
 
 
 def each(rule: Rule, most: int) -> Rule:
-    """At most so many of them."""
+    """Build a field validator for a tuple of at most `most` items, each checked by the validator `rule`."""
 
     def rules(values: tuple[Any, ...]) -> tuple[Any, ...]:
         if not values:
             return values
         if len(values) > most:
-            raise ValueError(f"has {len(values)} entries, at most {most} are read")
+            raise ValueError(f"has {len(values)} entries, at most {most} are allowed")
         return _same(values, tuple(map(rule, values)))
 
     return rules
 
 
 def first(most: int) -> Rule:
-    """Texts for people: the first of them, if there are more."""
+    """Build a field validator that keeps only the first `most` strings of a tuple of display texts."""
     return lambda values: _same(values, tuple(map(shown, values[:most]))) if values else values
 
 
 def by_name(rule: Rule, most: int) -> Rule:
-    """At most so many of them, each with a name."""
+    """Build a field validator for a mapping of at most `most` names to values, each checked by the validator `rule`."""
 
     def rules(values: Mapping[str, Any]) -> Mapping[str, Any]:
         if len(values) > most:
-            raise ValueError(f"has {len(values)} entries, at most {most} are read")
+            raise ValueError(f"has {len(values)} entries, at most {most} are allowed")
         for key in values:
             name(key)
-        ruled = {key: rule(value) for key, value in values.items()}
-        return values if all(ruled[key] is value for key, value in values.items()) else ruled
+        validated = {key: rule(value) for key, value in values.items()}
+        return values if all(validated[key] is value for key, value in values.items()) else validated
 
     return rules
 
 
 def whole(type_: type) -> Rule:
-    """A record inside another one; None where there is none."""
-    return lambda value: value if value is None else _ruled(type_, value)
+    """Build a field validator that checks a nested record of `type_` against `RULES`, and accepts None."""
+    return lambda value: value if value is None else _validate(type_, value)
+
+
+def one_family(value: GatewayWitness | None) -> object:
+    """Validate the `ipv4` or `ipv6` part of an edge's report on a gateway. It must not contain such parts itself."""
+    if value is not None and (value.ipv4 or value.ipv6):
+        raise ValueError("must not be split by address family again")
+    return whole(GatewayWitness)(value)
 
 
 def _same(before: tuple[Any, ...], after: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The tuple as it was if nothing in it was shortened."""
+    """Return `before` if it equals `after`, else `after`, so that callers can detect a change with `is`."""
     return before if after == before else after
 
 
@@ -203,6 +233,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "incarnation": name,
         "certificate_ends_ms": moment,
         "manifests": name,
+        "sync_certificate": certificate,
     },
     EdgeReport: {
         "instance": name,
@@ -210,7 +241,11 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "bird": name,
         "highest_epoch": number,
         "problems": first(20),
+        "faults": each(whole(PathFault), 16),
+        "paths": by_name(whole(PathQuality), 255),
     },
+    PathQuality: {"rtt_ms": number, "jitter_ms": number, "loss_percent": number},
+    PathFault: {"kind": name, "detail": text, "prefixes": each(prefix, 64), "certain": anything, "fix": text},
     GatewayWitness: {
         "session": one_of(Session),
         "probe": one_of(Probe),
@@ -221,6 +256,10 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "lossy": anything,
         "reason": text,
         "family": name,
+        "congested": anything,
+        "awaited": anything,
+        "ipv4": one_family,
+        "ipv6": one_family,
     },
     EdgePoolReport: {
         "epoch": number,
@@ -238,6 +277,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "phases_ms": by_name(measured, 16),
         "outage_estimate_ms": measured,
         "needs_above": number,
+        "mapped": name,
         "error": text,
     },
     Plan: {"target": name, "epoch": number, "base": number},
@@ -252,11 +292,31 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "lan_answering": each(address, 64),
         "lan_missed": each(address, 64),
         "lacking": first(8),
+        "lacking_features": by_name(name, 8),
+        "sync": whole(SyncReport),
+        "handshakes_ms": by_name(moment, 64),
+        "silent_edges": each(name, 64),
+        "faults": each(whole(PathFault), 16),
     },
-    Precondition: {"name": name, "ok": anything, "detail": text},
-    EgressReport: {"attachments": each(whole(Attachment), 4096), "crowded": text, "srv6_address": address},
-    Attachment: {"vpc": name, "name": name, "sid": segment},
-    NodePoolReport: {"epoch": number, "announcing": anything, "answers": anything, "error": text, "serves": number},
+    SyncReport: {"peers": by_name(name, 255), "unencrypted": each(name, 255)},
+    Precondition: {"name": name, "ok": anything, "detail": text, "feature": name},
+    EgressReport: {
+        "attachments": each(whole(Attachment), 4096),
+        "crowded": text,
+        "srv6_address": address,
+        "error": text,
+    },
+    Attachment: {"vpc": name, "name": name, "sid": segment, "route": name, "error": text},
+    NodePoolReport: {
+        "epoch": number,
+        "announcing": anything,
+        "answers": anything,
+        "error": text,
+        "serves": number,
+        "service": one_of(Probe),
+        "service_error": text,
+        "forwarded": name,
+    },
     Request: {
         "id": name,
         "verb": name,
@@ -268,47 +328,50 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "accepted": anything,
         "at_ms": moment,
     },
-    Identity: {"public_key": public_key, "lan_address": address},
+    Identity: {"public_key": public_key, "lan_address": address, "sync_certificate": certificate},
     PoolRecord: {"state": one_of(PoolState), "held_from": one_of(PoolState)},
 }
-"""What agents and operators may say, field by field; of what only leaders write, what agents said once (an identity)
-and what another version may have written."""
+"""Validators by record type and field.
+
+Records from agents and operators list every field. Records from the leader list only the fields that originate from an
+agent (an identity) or that another version may fill with unknown values.
+"""
 
 MOST_BYTES = {AgentRecord: 16_384, EdgeReport: 262_144, EgressReport: 524_288, Request: 16_384}
-"""Size of a record from others; 65,536 where nothing is said here. What leaders write has no limit but etcd's."""
+"""Size limits for the `SPOKEN` record types; the default is 65,536 bytes."""
 
 SPOKEN = (AgentRecord, EdgeReport, EdgePoolReport, EgressReport, NodeReport, NodePoolReport, Request)
-"""What is written by others than leaders."""
+"""Record types that agents and operators write, as opposed to the leader."""
 
 
 def admit(place: Place, where: str, data: bytes) -> object | None:
-    """The record that is in the store at `where`, if it may be said there; None for a place that holds none.
+    """Return the validated record in `data`, read from the etcd key `where`; None if such keys hold no record.
 
-    Raises RecordError: what is wrong, in words that fit a list of problems.
+    Raises RecordError, with a message suitable for `bgplb status`.
     """
     type_ = record_at(place)
     if type_ is None:
         return None
     where = shown(where)
     if data == TOO_LARGE:
-        raise RecordError(where, f"left out: more than {LARGEST_BYTES} bytes")
+        raise RecordError(where, f"rejected: more than {LARGEST_BYTES} bytes")
     most = MOST_BYTES.get(type_, 65_536)
     if type_ in SPOKEN and len(data) > most:
-        raise RecordError(where, f"left out: {len(data)} bytes, at most {most} are read")
+        raise RecordError(where, f"rejected: {len(data)} bytes, at most {most} are allowed")
     value: object = decode(data, type_, where)
-    for field, told in _by_key(place).items():
-        if (said := getattr(value, field)) != told:
-            raise RecordError(where, f"left out: its {field} is {shown(said, 50)!r}, and by its key {told!r}")
+    for field, expected in _by_key(place).items():
+        if (actual := getattr(value, field)) != expected:
+            raise RecordError(where, f"rejected: its {field} is {shown(actual, 50)!r}, but its key says {expected!r}")
     if isinstance(value, AgentRecord) and value.role != "edge" and value.highest_epoch:
-        raise RecordError(where, "left out: highest_epoch: numbers are given to edges alone")
+        raise RecordError(where, "rejected: highest_epoch: only edges report an epoch")
     try:
-        return _ruled(type_, value)
+        return _validate(type_, value)
     except ValueError as error:
-        raise RecordError(where, f"left out: {error}") from None
+        raise RecordError(where, f"rejected: {error}") from None
 
 
 def _by_key(place: Place) -> Mapping[str, str]:
-    """Values that the key says already, by the field that repeats them."""
+    """Return the field values that a record must have to match its etcd key (`place`), by field name."""
     match place:
         case AgentPlace(role, agent):
             return {"role": role, "name": agent}
@@ -322,7 +385,7 @@ def _by_key(place: Place) -> Mapping[str, str]:
 _CHECKED = {type_: [(f, rule) for f, rule in rules.items() if rule is not anything] for type_, rules in RULES.items()}
 
 
-def _ruled(type_: type, value: object) -> object:
+def _validate(type_: type, value: object) -> object:
     changed: dict[str, Any] = {}
     field = ""
     try:

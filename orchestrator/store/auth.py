@@ -1,9 +1,8 @@
-"""Rights in etcd: users, roles and key ranges as values, and the steps from what is there to what shall be.
+"""etcd access control: the users, roles and key ranges that bgplb needs, and the steps that create them.
 
-etcd's roles cover keys and nothing else; leases have no owner. What etcd checks of a lease, it checks by the keys that
-hang on it, and how much differs: 3.4 lets everybody renew any lease and hang a key of his own on it, 3.7 does not
-(`tests/contract/auth/test_roles.py` shows both). So roles confine what somebody can say in the store, not how long
-another one's sign of life stays there.
+etcd roles cover only keys; leases have no owner. etcd authorises lease operations by the attached keys, and versions
+differ: 3.4 lets any user renew any lease or attach a key to it, 3.7 does not (`tests/contract/auth/test_roles.py` shows
+both). Roles therefore limit what a user can write, but not how long another daemon's lease survives.
 """
 
 import enum
@@ -13,14 +12,14 @@ from dataclasses import dataclass, field
 from orchestrator.store.keys import Keys
 
 ROOT = "root"
-"""The user and the role that etcd itself gives everything; both must exist before access control is turned on."""
+"""etcd's superuser and its role. Both must exist before access control is enabled."""
 
 OWN = "bgplb-"
-"""Beginning of the names of all our users and roles. Others are never read, changed or removed."""
+"""Name prefix of bgplb's users and roles. Others are never read, changed or removed."""
 
 
 class Access(enum.StrEnum):
-    """Access of a role to a range of keys."""
+    """The permission that an etcd role has on a key range: read, write or both."""
 
     READ = "read"
     WRITE = "write"
@@ -29,7 +28,7 @@ class Access(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Range:
-    """One key, or with an `end` all keys from `key` up to, but without, that one (etcd's ``range_end``)."""
+    """A single etcd key or, if `end` is set, all keys from `key` (inclusive) to `end` (exclusive)."""
 
     key: str
     end: str = ""
@@ -41,7 +40,7 @@ class Range:
 
 
 def below(prefix: str) -> Range:
-    """All keys that start with the prefix, which ends with a slash: '0' is the character after it."""
+    """Return the range of all keys under `prefix`, which must end with '/'. The range ends at '0', the next byte."""
     return Range(prefix, prefix.removesuffix("/") + "0")
 
 
@@ -50,7 +49,7 @@ Permissions = Mapping[Range, Access]
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A user of etcd and the one role that he has.
+    """An etcd user and its single role.
 
     With TLS client certificates the user's name is the certificate's common name.
     """
@@ -62,28 +61,28 @@ class Principal:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """Our users and roles as etcd has them, and whether it has root's; `enabled`: access control is on."""
+    """The bgplb and root users and roles that exist in etcd, and whether access control is enabled."""
 
     users: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    """Roles by user; root's too if he is there."""
+    """Roles by user."""
     roles: Mapping[str, Permissions] = field(default_factory=dict)
-    """Permissions by role; of root, which needs none, only whether it is there."""
+    """Permissions by role. The root role needs none, so its entry is empty."""
     enabled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class AddRole:
-    """Make a role that may do nothing yet."""
+    """Create a role without permissions."""
 
     role: str
 
     def __str__(self) -> str:
-        return f"role {self.role}: made"
+        return f"role {self.role}: created"
 
 
 @dataclass(frozen=True, slots=True)
 class Allow:
-    """Let a role do something; what it could do with that very range before is replaced."""
+    """Grant a role access to a key range, replacing any earlier grant for the same range."""
 
     role: str
     range: Range
@@ -95,28 +94,28 @@ class Allow:
 
 @dataclass(frozen=True, slots=True)
 class Disallow:
-    """Take a range from a role."""
+    """Revoke a role's access to a key range."""
 
     role: str
     range: Range
 
     def __str__(self) -> str:
-        return f"role {self.role}: may no longer touch {self.range}"
+        return f"role {self.role}: may no longer access {self.range}"
 
 
 @dataclass(frozen=True, slots=True)
 class AddUser:
-    """Make a user, with the password that was given for the name, or without one (certificate only)."""
+    """Create a user. Without a supplied password it can log in only by certificate."""
 
     user: str
 
     def __str__(self) -> str:
-        return f"user {self.user}: made"
+        return f"user {self.user}: created"
 
 
 @dataclass(frozen=True, slots=True)
 class SetPassword:
-    """Give a user that is there already the password that was given for the name."""
+    """Set an existing user's password to the supplied one."""
 
     user: str
 
@@ -143,25 +142,45 @@ class TakeRole:
     role: str
 
     def __str__(self) -> str:
-        return f"user {self.user}: has role {self.role} no more"
+        return f"user {self.user}: no longer has role {self.role}"
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteUser:
+    """Delete a user, whose certificate or password then gives access to no key."""
+
+    user: str
+
+    def __str__(self) -> str:
+        return f"user {self.user}: deleted"
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteRole:
+    """Delete a role."""
+
+    role: str
+
+    def __str__(self) -> str:
+        return f"role {self.role}: deleted"
 
 
 @dataclass(frozen=True, slots=True)
 class Enable:
-    """Turn access control on: from here on everybody has to log in."""
+    """Enable access control, after which every client must authenticate."""
 
     def __str__(self) -> str:
         return "access control: on"
 
 
-Step = AddRole | Allow | Disallow | AddUser | SetPassword | GiveRole | TakeRole | Enable
+Step = AddRole | Allow | Disallow | AddUser | SetPassword | GiveRole | TakeRole | DeleteUser | DeleteRole | Enable
 
 
 def orchestrator(keys: Keys, name: str) -> Principal:
-    """An orchestrator: reads all, writes what contracts call the leader's, and its own kind's signs of life.
+    """Return an orchestrator's etcd user and role, which may read all bgplb keys and write all but the agents'.
 
-    All orchestrators share a role, since a new leader ends the dead one's lease, which takes leave to write every key
-    that hangs on it: leader, registration, heartbeat. What agents write, it may not.
+    All orchestrators share one role. A new leader revokes its predecessor's lease, which requires write access to every
+    attached key: leader, registration and heartbeat.
     """
     own = "orchestrator"
     written = (
@@ -181,10 +200,10 @@ def orchestrator(keys: Keys, name: str) -> Principal:
 
 
 def agent(keys: Keys, role: str, name: str) -> Principal:
-    """An agent (role edge or node): it writes under its own name only, and reads its own orders and what it said.
+    """Return an agent's etcd user and role, which may write only that agent's keys and read its desired state.
 
-    Reading its registration is what tells it that another live installation has its name; reading its reports, that
-    they are as it left them; reading `meta`, whether the store is the one that it obeys.
+    The agent may also read its registration (to detect a duplicate name), its status reports (to detect outside
+    changes) and the store's UUID (to detect a replaced store).
     """
     permissions = {
         Range(keys.meta): Access.READ,
@@ -198,7 +217,7 @@ def agent(keys: Keys, role: str, name: str) -> Principal:
 
 
 def operator(keys: Keys, name: str) -> Principal:
-    """A person at the command line: reads all, and asks; the leader decides."""
+    """Return a CLI operator's etcd user and role, which may read all bgplb keys and write only operator requests."""
     permissions = {
         below(keys.prefix): Access.READ,
         below(keys.requests_prefix): Access.WRITE,
@@ -206,11 +225,23 @@ def operator(keys: Keys, name: str) -> Principal:
     return Principal(f"{OWN}operator-{name}", f"{OWN}operator", permissions)
 
 
-def steps(found: Found, wanted: Iterable[Principal], passwords: Iterable[str], *, enable: bool = False) -> list[Step]:
-    """Steps that are left, in order; none where all is right but for passwords, which can't be compared.
+def principal_of(keys: Keys, user: str) -> Principal:
+    """Return the role and permissions of the user bgplb-ROLE-NAME. Raises ValueError for any other name."""
+    match user.split("-", 2):
+        case ["bgplb", "orchestrator", name]:
+            return orchestrator(keys, name)
+        case ["bgplb", "operator", name]:
+            return operator(keys, name)
+        case ["bgplb", "edge" | "node" as role, name]:
+            return agent(keys, role, name)
+    raise ValueError(f"user {user!r}: must be {OWN}ROLE-NAME with the role orchestrator, edge, node or operator")
 
-    `passwords`: users that a password was given for. Users and roles of ours that nobody wants any more stay: this adds
-    and corrects, and an operator who leaves a name out must not lock out a daemon that runs.
+
+def steps(found: Found, wanted: Iterable[Principal], passwords: Iterable[str], *, enable: bool = False) -> list[Step]:
+    """Return the ordered changes that turn etcd's existing users and roles (`found`) into those in `wanted`.
+
+    `passwords` names the users for which a password was supplied. Passwords cannot be compared, so they are always set.
+    Users and roles missing from `wanted` are kept: omitting a name must not lock out a running daemon.
     """
     with_password = set(passwords)
     todo: list[Step] = []

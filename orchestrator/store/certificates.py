@@ -1,4 +1,4 @@
-"""Certificates that etcd's members and clients show each other: an authority, what it signs, and when that ends."""
+"""A small certificate authority (CA) for etcd's members and clients."""
 
 import fcntl
 import os
@@ -21,10 +21,14 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import NameOID
 
-from dataplane.host import wholefile
+from dataplane.host import atomic_file
+from orchestrator.store.auth import OWN
 
 CA = "ca"
-"""The authority's two files: `ca.pem` goes to every machine, `ca.key` to none."""
+"""File stem of the CA. `ca.pem` is copied to every host, `ca.key` to none."""
+MEMBER = "bgplb-etcd-member"
+"""The common name of every etcd member's certificate, and of no user's. The peer port requires it, and etcd 3.4 can
+require only one name. The member's own name is the organizational unit."""
 CLOCKS_DIFFER = timedelta(minutes=5)
 SIGNS, SPEAKS = (
     x509.KeyUsage(
@@ -40,51 +44,51 @@ SIGNS, SPEAKS = (
     )
     for authority in (True, False)
 )
-"""What an authority's key is for, and everybody else's; Python 3.13 asks for it."""
+"""Key usage of the CA and of leaf certificates. Python 3.13 requires this extension."""
 
 
 class Authority:
-    """An authority, and what it signs: valid from `now` on, for so many days."""
+    """A CA. The certificates that it signs are valid for `days` days from `now`."""
 
     def __init__(self, name: str, now: datetime, days: float, known: tuple[bytes | None, bytes] | None = None) -> None:
-        """A new one of that name, or one that is `known` by its certificate and key. Raises ValueError for nonsense.
+        """Create a CA, or load the PEM certificate and key in `known`. Raises ValueError if they are invalid.
 
-        Known by its key alone, it gets a new certificate, and what it has signed stays valid.
+        Given only a key, it issues itself a new certificate, and the certificates that it signed stay valid.
         """
         self._begins, self._ends = now - CLOCKS_DIFFER, now + timedelta(days=days)
         key = load_pem_private_key(known[1], None) if known is not None else ec.generate_private_key(ec.SECP256R1())
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise ValueError("the authority's key is of another kind than ours")
+            raise ValueError("the CA key is not an elliptic curve key")
         self._key = key
         if known is None or known[0] is None:
             self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-            self.pem = self._sign(self._name, self._key, (), authority=True)
-            """Its own certificate."""
+            self.pem = self._sign(self._name, self._key.public_key(), (), authority=True)
+            """The CA certificate."""
             return
         certificate = x509.load_pem_x509_certificate(known[0])
         if key.public_key() != certificate.public_key():
-            raise ValueError("the key is not that of the certificate")
+            raise ValueError("the key does not match the certificate")
         self._name, self.pem = certificate.subject, known[0].decode()
 
     @property
     def key(self) -> str:
-        """Its own key, in PEM."""
+        """The CA's private key, in PEM."""
         return _plain(self._key)
 
     def _sign(
-        self, name: x509.Name, key: ec.EllipticCurvePrivateKey, names: Sequence[x509.GeneralName], authority: bool
+        self, name: x509.Name, key: ec.EllipticCurvePublicKey, names: Sequence[x509.GeneralName], authority: bool
     ) -> str:
         own = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         builder = (
             x509.CertificateBuilder()
             .subject_name(name)
             .issuer_name(self._name)
-            .public_key(key.public_key())
+            .public_key(key)
             .serial_number(x509.random_serial_number())
             .not_valid_before(self._begins)
             .not_valid_after(self._ends)
             .add_extension(x509.BasicConstraints(ca=authority, path_length=None), critical=True)
-            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
             .add_extension(own, critical=False)
             .add_extension(SIGNS if authority else SPEAKS, critical=True)
         )
@@ -92,15 +96,28 @@ class Authority:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
+    def certify(self, common_name: str, key: ec.EllipticCurvePublicKey) -> str:
+        """Return a PEM client certificate for a key that was made on another host."""
+        return self._sign(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)]), key, (), False)
+
     def issue(
         self, common_name: str, stem: str, names: Sequence[x509.GeneralName] = (), group: str = ""
     ) -> dict[str, str]:
-        """A certificate and its key: file name -> PEM."""
+        """Create a private key and a signed certificate. Returns their PEM texts, keyed `STEM.key` and `STEM.pem`."""
         key = ec.generate_private_key(ec.SECP256R1())
         parts = [x509.NameAttribute(NameOID.COMMON_NAME, common_name)]
+        if common_name == MEMBER:
+            parts.append(x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, stem))
         if group:
             parts.append(x509.NameAttribute(NameOID.ORGANIZATION_NAME, group))
-        return {f"{stem}.pem": self._sign(x509.Name(parts), key, names, False), f"{stem}.key": _plain(key)}
+        return {f"{stem}.pem": self._sign(x509.Name(parts), key.public_key(), names, False), f"{stem}.key": _plain(key)}
+
+
+def _alternative_name(address: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(address))
+    except ValueError:
+        return x509.DNSName(address)
 
 
 def _plain(key: ec.EllipticCurvePrivateKey) -> str:
@@ -108,25 +125,36 @@ def _plain(key: ec.EllipticCurvePrivateKey) -> str:
 
 
 def end_of(cert: str) -> datetime:
-    """The end of a certificate. Raises ValueError for what is none."""
+    """Return a PEM certificate's expiry time. Raises ValueError if it cannot be parsed."""
     return x509.load_pem_x509_certificate(cert.encode()).not_valid_after_utc
 
 
 def first_end(path: Path) -> datetime:
-    """The earliest end among a file's certificates. Raises OSError, and ValueError for a file without any."""
-    return min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(wholefile.read(path)))
+    """Return the earliest expiry among a file's certificates. Raises OSError, or ValueError if it has none."""
+    return min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(atomic_file.read(path)))
+
+
+def is_member(cert: str) -> bool:
+    """Return whether a PEM certificate has the members' common name. Raises ValueError if it cannot be parsed."""
+    subject = x509.load_pem_x509_certificate(cert.encode()).subject
+    return [name.value for name in subject.get_attributes_for_oid(NameOID.COMMON_NAME)] == [MEMBER]
+
+
+def _names_a_member(name: str, addresses: Sequence[str]) -> bool:
+    return bool(addresses) and not name.startswith(OWN)
 
 
 def check_pair(cert: str, key: str, ca: str, common_name: str) -> None:
-    """Raise ValueError unless the authority signed the certificate, for that name, and the key is its own."""
+    """Raise ValueError unless `cert` matches `key`, names `common_name` and is signed by `ca`."""
     try:
         certificate, authority = (x509.load_pem_x509_certificate(text.encode()) for text in (cert, ca))
         found = load_pem_private_key(key.encode(), None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        raise ValueError("a certificate and its key in PEM, without a password") from None  # says nothing of the key
+        raise ValueError("a certificate and its key in PEM, without a password") from None  # hide key material
     if found.public_key() != certificate.public_key():
         raise ValueError("a certificate with its own key")
-    if common_name not in [name.value for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]:
+    field = NameOID.ORGANIZATIONAL_UNIT_NAME if is_member(cert) else NameOID.COMMON_NAME
+    if common_name not in [name.value for name in certificate.subject.get_attributes_for_oid(field)]:
         raise ValueError(f"a certificate for {common_name}")
     try:
         certificate.verify_directly_issued_by(authority)
@@ -135,7 +163,7 @@ def check_pair(cert: str, key: str, ca: str, common_name: str) -> None:
 
 
 class Issued(NamedTuple):
-    """A certificate in a folder: whose it is, for which addresses, and when it ends."""
+    """An issued certificate's name, IP addresses or host names, and expiry time."""
 
     name: str
     addresses: tuple[str, ...]
@@ -143,16 +171,16 @@ class Issued(NamedTuple):
 
 
 class Folder:
-    """A folder with an authority and all that it has signed. Raises OSError and ValueError."""
+    """A directory with a CA and the certificates that it issued. Methods raise OSError and ValueError."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """The folder, which is made if need be, for one process at a time; others wait.
+        """Create the directory if needed and hold an exclusive lock on it.
 
-        Two that began an authority at the same time would make each other's certificates void.
+        Two processes creating a CA at once would invalidate each other's certificates.
         """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         held = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
@@ -163,59 +191,65 @@ class Folder:
             os.close(held)
 
     def begin(self, now: datetime, days: float) -> None:
-        """Make it, with a new authority. Raises FileExistsError where there is one: its certificates would be void.
+        """Create the CA. Raises FileExistsError if one exists, even if its key is stored elsewhere.
 
-        There is one also while its key is kept elsewhere. Where only its key is there, it gets its certificate.
+        If only the CA's key is present, a new CA certificate is issued for that key.
         """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         key, signed = self.path / f"{CA}.key", {path.stem for path in self.path.glob("*.pem")}
         if CA in signed or (signed and not key.exists()):
             raise FileExistsError(f"{self.path} has an authority")
-        made = Authority("bgplb-ca", now, days, (None, wholefile.read(key)) if key.exists() else None)
+        made = Authority("bgplb-ca", now, days, (None, atomic_file.read(key)) if key.exists() else None)
         self._write({f"{CA}.pem": made.pem, f"{CA}.key": made.key})
 
     def authority(self, now: datetime, days: float) -> Authority:
-        """The authority that is there, to sign with."""
-        pair = wholefile.read(self.path / f"{CA}.pem"), wholefile.read(self.path / f"{CA}.key")
+        """Load the directory's CA for signing."""
+        pair = atomic_file.read(self.path / f"{CA}.pem"), atomic_file.read(self.path / f"{CA}.key")
         return Authority(CA, now, days, pair)
 
     def issue(self, authority: Authority, name: str, addresses: Sequence[str] = ()) -> None:
-        """A new certificate and key of this name, in place of those that are there."""
-        self._write(authority.issue(name, name, [x509.IPAddress(ip_address(each)) for each in addresses]))
+        """Issue a certificate and key for `name`, replacing any existing ones."""
+        common_name = MEMBER if _names_a_member(name, addresses) else name
+        self._write(authority.issue(common_name, name, [_alternative_name(each) for each in addresses]))
 
     def complete(self, wanted: Mapping[str, Sequence[str]], now: datetime, days: float) -> Iterator[str]:
-        """Issue what is missing of these names, each with its addresses; the names, each once it is there."""
+        """Issue the missing certificates of `wanted` (name -> addresses), yielding each name once it is written."""
         there = {each.name for each in self.issued() if self._fits(each.name)}
         missing = [name for name in wanted if name not in there]
         if not missing:
-            return  # without a look at the authority's key, which may be kept elsewhere
+            return  # do not load the CA key, which may be stored elsewhere
         authority = self.authority(now, days)
         for name in missing:
             self.issue(authority, name, wanted[name])
             yield name
 
     def issued(self) -> Iterator[Issued]:
-        """All certificates, the authority's own too, in the order of their names."""
+        """Yield all certificates, including the CA's, sorted by name."""
         for path in sorted(self.path.glob("*.pem")):
             try:
-                found = x509.load_pem_x509_certificate(wholefile.read(path))
+                found = x509.load_pem_x509_certificate(atomic_file.read(path))
             except ValueError as error:
-                raise ValueError(f"{path.name} is no certificate in PEM: take it away") from error
+                raise ValueError(f"{path.name} is not a PEM certificate: remove it") from error
             addresses: list[str] = []
             for extension in found.extensions:
                 if isinstance(extension.value, x509.SubjectAlternativeName):
-                    addresses += map(str, extension.value.get_values_for_type(x509.IPAddress))
+                    addresses += (str(each.value) for each in extension.value)
             yield Issued(path.stem, tuple(addresses), found.not_valid_after_utc)
 
+    def outdated_members(self) -> list[Issued]:
+        """Return the etcd members whose certificates, issued by an earlier version, lack the members' common name."""
+        members = (each for each in self.issued() if _names_a_member(each.name, each.addresses))
+        return [each for each in members if not is_member(atomic_file.read(self.path / f"{each.name}.pem").decode())]
+
     def _fits(self, name: str) -> bool:
-        """Whether the key here is the certificate's, and not a newer one that lost its own by an early end."""
+        """Return whether NAME.key is absent or matches NAME.pem. An interrupted reissue leaves them mismatched."""
         path = self.path / f"{name}.key"
         if not path.exists():
-            return True  # it was brought to its machine
-        certificate = x509.load_pem_x509_certificate(wholefile.read(path.with_name(f"{name}.pem")))
-        return load_pem_private_key(wholefile.read(path), None).public_key() == certificate.public_key()
+            return True  # the key was moved to its host
+        certificate = x509.load_pem_x509_certificate(atomic_file.read(path.with_name(f"{name}.pem")))
+        return load_pem_private_key(atomic_file.read(path), None).public_key() == certificate.public_key()
 
     def _write(self, files: dict[str, str]) -> None:
-        """The key first: a certificate without its key helps nobody."""
+        """Write PEM files to the directory, each private key before its certificate, which is useless without it."""
         for name, text in sorted(files.items()):
-            wholefile.write(self.path / name, text.encode(), mode=0o600 if name.endswith(".key") else 0o644)
+            atomic_file.write(self.path / name, text.encode(), mode=0o600 if name.endswith(".key") else 0o644)

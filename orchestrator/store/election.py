@@ -1,4 +1,4 @@
-"""Election of the leader: one key, one lease, and a takeover that does not wait for the lease to end."""
+"""Leader election among orchestrators, using a leased etcd key. A dead leader is replaced before its lease expires."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,7 +8,6 @@ from dataclasses import dataclass
 import msgspec
 
 from fsm.ports import Clock
-from orchestrator.store.beside import until_one_ends
 from orchestrator.store.heartbeat import HeartbeatWriter
 from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
@@ -28,18 +27,19 @@ from orchestrator.store.port import (
     StoreError,
     Unavailable,
 )
+from orchestrator.store.tasks import until_one_ends
 
 ROLE = "orchestrator"
 SCHEMA = 1
 
 
 class BadLeaderRecord(StoreError):
-    """The leader key holds something that no version of this program wrote."""
+    """The value of the leader key in etcd cannot be decoded as a `Leader` record."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """The value of the leader key."""
+    """The record in etcd's leader key, which names the orchestrator that currently leads."""
 
     schema: int
     name: str
@@ -50,7 +50,7 @@ class Leader:
 
 
 def decode_leader(kv: KeyValue) -> Leader:
-    """The leader that this key names. Raises `BadLeaderRecord`."""
+    """Decode the value of etcd's leader key. Raises `BadLeaderRecord` if it is invalid."""
     try:
         return msgspec.json.decode(kv.value, type=Leader)
     except msgspec.DecodeError as error:
@@ -60,17 +60,17 @@ def decode_leader(kv: KeyValue) -> Leader:
 
 
 class Election:
-    """Campaigns for ever, and tells when leadership begins and ends.
+    """Runs leader election for one orchestrator, and reports when it gains or loses leadership.
 
-    - Leadership is the key ``leader``, created with our lease when it was absent. Its create revision,
-      `leader_create_revision`, guards every write of the leader: after any change of leader they all fail.
-    - A follower takes over without waiting for the lease if at least ``takeover_beats`` of *its own* heartbeats were
-      committed since the leader's last one. The transaction that removes the leader key is guarded by that key and by
-      the leader's heartbeat being what they were, so a leader that has beaten meanwhile stays, however late our watch
-      is; and a follower whose own writes do not get through can't accuse anybody. Then the old lease is revoked.
-    - A leader key of our own instance under another lease is a former life of ours: it is removed at once.
+    - The orchestrator that creates etcd's leader key, attached to its lease, is the leader. All its writes are
+      conditional on that key's create revision, so they fail once the leader changes.
+    - A follower takes over before the lease expires if etcd has committed ``takeover_beats`` of the follower's
+      heartbeats since the leader's last one. A follower that cannot write therefore never takes over.
+    - The takeover deletes the leader key only if that key and the leader's heartbeat are unchanged, so a lagging watch
+      cannot depose a live leader. It then revokes the old leader's lease.
+    - A leader key left by this orchestrator's previous process is deleted immediately.
 
-    Run `Session.run` and `Heartbeat.run` beside it; after `Session.lost` somebody has to call `Session.open`.
+    The caller must also run `session` and `heartbeat`, and reopen `session` when its lease is lost.
     """
 
     def __init__(
@@ -89,9 +89,10 @@ class Election:
         tick_ms: int = 250,
         repair_every_s: float = 10.0,
     ) -> None:
-        """``beats`` has the heartbeats of all orchestrators, and is run by whoever gives it: it may be late.
+        """Set up the election. ``beats`` mirrors all orchestrators' heartbeats; the caller runs it, and it may lag.
 
-        ``stamp`` gives the time of day for the record; ``on_change`` gets the create revision, 0 when it ends.
+        ``stamp`` returns the wall time for the leader record. ``on_change`` receives the leader key's create revision
+        when leadership begins, and 0 when it ends.
         """
         self._store = store
         self._keys = keys
@@ -122,29 +123,29 @@ class Election:
         return self._create_revision if self.leads(self._clock.now()) else 0
 
     def leads(self, now: float) -> bool:
-        """Whether we hold the key and the lease is certainly alive at that time."""
+        """Return whether this orchestrator holds the leader key under a lease that is certain to be valid at `now`."""
         return self._create_revision != 0 and self._session.deadline(now) > 0
 
     @property
     def leader(self) -> Leader | None:
-        """The leader, as the watch has it. Raises `BadLeaderRecord`."""
+        """The current leader according to the watch. Raises `BadLeaderRecord`."""
         kv = self._leaders.get(self._key)
         return None if kv is None else decode_leader(kv)
 
     def guard(self) -> Guard:
-        """The guard for a write of the leader; it can't hold while we do not lead."""
+        """Return a transaction guard that holds only while we are the leader."""
         return CreatedAt(self._key, self.leader_create_revision or -1)
 
     async def run(self) -> None:
-        """Campaign for ever; cancel it to stop. Raises `StoreChanged`, `Refused` or `BadLeaderRecord`."""
+        """Campaign for leadership until cancelled. Raises `StoreChanged`, `Refused` or `BadLeaderRecord`."""
         await until_one_ends(
             {"leader key": self._leaders.run(), "election tick": self._ticks(), "campaign": self._campaign()}
         )
 
     async def resign(self) -> None:
-        """Give leadership up for good, so that a follower, which watches the key, can lead within milliseconds.
+        """Stop campaigning and delete our leader key, so that a follower can take over within milliseconds.
 
-        If the deletion gets no answer, `run` repeats it; `Session.close` ends the lease and the key with it, too.
+        If the deletion gets no answer, `run` repeats it; `LeaseSession.close` also removes the key.
         """
         self._resigned = True
         revision = self._create_revision
@@ -169,7 +170,7 @@ class Election:
         await self._leaders.ready.wait()
         await self._beats.ready.wait()
         while True:
-            # Without an answer nothing is known: the next tick looks again, and what we claim ends with the lease.
+            # The outcome is unknown: the next tick rechecks, and any claim expires with the lease.
             with suppress(Unavailable, Indeterminate):
                 await self._step()
             self._announce()
@@ -177,12 +178,12 @@ class Election:
             self._wake.clear()
 
     async def _step(self) -> None:
-        """Compare the leader key with what we are, and do the one thing that follows."""
+        """Run one election step: claim a vacant leader key, confirm ours, or check that its holder is alive."""
         if self._session.lease_id == 0:
             self._set(0)
             return
         if self._leaders.revision < self._acted_at:
-            return  # the watch has not yet brought what we ourselves did
+            return  # the watch has not delivered our own write yet
         kv = self._leaders.get(self._key)
         if kv is None:
             self._set(0)
@@ -195,10 +196,10 @@ class Election:
             self._set(kv.create_revision)
             return
         self._set(0)
-        if ours:  # left by a former life, or by a claim or a resignation whose answer got lost
+        if ours:  # left by our previous process, or by a claim or resignation whose reply was lost
             await self._remove(kv, [CreatedAt(kv.key, kv.create_revision)])
         elif not self._resigned:
-            await self._judge(kv, record)
+            await self._check_leader(kv, record)
 
     async def _claim(self) -> None:
         lease_id = self._session.lease_id
@@ -209,7 +210,7 @@ class Election:
         except LeaseLost:
             self._session.report_lost(lease_id)
             return
-        # Without success, or without an answer, the watch tells who leads; a claim repeated meanwhile just fails.
+        # After a failed or unanswered claim the watch shows who leads; repeating the claim is harmless.
         if not result.succeeded:
             return
         self._acted_at = result.revision
@@ -218,8 +219,8 @@ class Election:
         else:
             self._set(result.revision)
 
-    async def _judge(self, kv: KeyValue, record: Leader) -> None:
-        """Take over if our own heartbeats got through and the leader's did not."""
+    async def _check_leader(self, kv: KeyValue, record: Leader) -> None:
+        """Take over leadership if etcd committed `takeover_beats` of our heartbeats since the leader's last one."""
         beat_key = self._keys.heartbeat(ROLE, record.name)
         beat = self._beats.get(beat_key)
         beat_revision = 0 if beat is None else beat.mod_revision
@@ -232,14 +233,14 @@ class Election:
         self.takeovers += 1
         await self._claim()
         self._announce()
-        # The dead one's other keys go too, and should it be only frozen, it learns that its lease is gone. Refused it
-        # is where a stranger's key hangs on that lease, which etcd 3.4 lets him do: then it expires by itself.
+        # Revoking deletes the old leader's other keys, and notifies it if it was only stalled. etcd 3.4 lets other
+        # users attach keys to the lease, in which case revoking is refused and the lease expires on its own.
         if kv.lease != 0:
             with suppress(Refused):
                 await self._store.revoke(kv.lease)
 
     async def _remove(self, kv: KeyValue, guards: list[Guard]) -> bool:
-        """Delete the leader key if the guards hold; the watch will bring the deletion."""
+        """Delete the leader key if the transaction guards hold, and return whether they did."""
         result = await self._store.txn(guards, [Delete(kv.key)])
         if result.succeeded:
             self._acted_at = max(self._acted_at, result.revision)

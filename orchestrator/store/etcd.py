@@ -1,10 +1,11 @@
-"""The store on a real etcd (3.4 or newer), over its gRPC interface."""
+"""Implements the `Store` protocol over the gRPC API of etcd 3.4 or newer."""
 
 from collections.abc import AsyncGenerator, Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
 
 from fsm.ports import Clock
+from orchestrator.store.etcd_cluster import EtcdCluster
 from orchestrator.store.etcd_keepalive import EtcdKeepalive
 from orchestrator.store.etcd_login import Login, ReadAgain, Tls
 from orchestrator.store.etcd_members import AnswerTooLarge, Member, Members, Metadata
@@ -32,17 +33,17 @@ from orchestrator.store.stubs import etcd_pb2 as pb
 __all__ = ["EtcdStore", "Login", "Tls"]
 
 PAGE_KEYS = 1000
-"""Keys in one answer: some milliseconds of work."""
+"""Keys per range response. Decoding a page takes a few milliseconds."""
 
 PAGE_BYTES = 2 << 20
-"""Size of an answer from which on the next one has no more keys. Whoever may write can make each of them a megabyte."""
+"""Response size at which the page limit stops growing. Any writer can store megabyte values."""
 
 
 class EtcdStore:
-    """`Store` on etcd: one channel per member, rotation, a deadline on everything.
+    """An etcd client that implements `Store`, with failover between cluster members and a deadline on every call.
 
-    A read is repeated at the next member until the call's time is over. A write is repeated only while it certainly
-    was not applied; else the call ends with `Indeterminate`. Every read is linearizable.
+    Reads are linearizable, and are retried on the next member until `call_timeout_s` elapses. A write is retried only
+    if it is known not to have been applied; an unknown outcome raises `Indeterminate`.
     """
 
     def __init__(
@@ -56,25 +57,30 @@ class EtcdStore:
         call_timeout_s: float = 2.0,
         read_again: ReadAgain | None = None,
     ) -> None:
-        """Endpoints are ``http://HOST:PORT`` or, with ``tls``, ``https://HOST:PORT``; ValueError for others.
+        """Create a client for ``http://HOST:PORT`` or, with ``tls``, ``https://`` endpoints. Others raise ValueError.
 
-        ``read_again``: see `LogIn`.
+        ``read_again`` reloads the credential files; see `LogIn`.
 
         Must be made inside a running event loop.
         """
         login = Login(tls, username, password)
         self._members = Members(endpoints, clock, login, attempt_timeout_s, call_timeout_s, read_again)
         self._keepalive = EtcdKeepalive(self._members)
+        self.cluster = EtcdCluster(self._members)
+
+    def add_endpoint(self, endpoint: str) -> None:
+        """Also fail over to this member. Raises ValueError if the endpoint is invalid."""
+        self._members.add(endpoint)
 
     async def get(self, key: str) -> KeyValue | None:
-        """See `Store.get`."""
+        """Read a key's current value and revisions from etcd. Returns None if the key does not exist."""
         response = await self._range(f"read of {key}", pb.RangeRequest(key=key.encode()))
         return _key_value(response.kvs[0]) if response.kvs else None
 
     async def list(self, prefix: str) -> Snapshot:
-        """See `Store.list`. Read in pages of one revision: thousands of keys at once would hold up all else here."""
+        """Return all keys under `prefix` at one revision, read in pages so as not to block the event loop."""
         while True:
-            with suppress(Compacted):  # of that revision, while we read: begin again with the one of now
+            with suppress(Compacted):  # the revision was compacted during the read: restart at the current one
                 return await self._pages(prefix)
 
     async def _pages(self, prefix: str) -> Snapshot:
@@ -89,7 +95,7 @@ class EtcdStore:
             except (AnswerTooLarge, Unavailable):
                 if limit == 1:
                     raise
-                await self._head(prefix)  # raises if it is not the answer's size, but nobody there to give it
+                await self._head(prefix)  # raises if etcd is unreachable, rather than the page too large
                 limit = max(limit // 32, 1)
                 continue
             if response.ByteSize() < PAGE_BYTES:
@@ -102,7 +108,7 @@ class EtcdStore:
         return Snapshot(head.revision, head.cluster_id, tuple(items))
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
-        """See `Store.put`."""
+        """Write a key and return its new revision. Raises `LeaseLost` if the given lease does not exist."""
         request = pb.PutRequest(key=key.encode(), value=value, lease=lease)
 
         def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.PutResponse]:
@@ -112,7 +118,7 @@ class EtcdStore:
         return response.header.revision
 
     async def delete(self, key: str) -> int:
-        """See `Store.delete`."""
+        """Delete a key if it exists, and return etcd's revision afterwards."""
         request = pb.DeleteRangeRequest(key=key.encode())
 
         def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.DeleteRangeResponse]:
@@ -122,7 +128,7 @@ class EtcdStore:
         return response.header.revision
 
     async def txn(self, guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
-        """See `Store.txn`."""
+        """Apply `ops` atomically if all `guards` hold, and return the outcome. Raises as `Store.txn` does."""
         check_txn(guards, ops)
         request = pb.TxnRequest(compare=[_compare(guard) for guard in guards], success=[_request_op(op) for op in ops])
         lease_id = next((op.lease for op in ops if isinstance(op, Put) and op.lease), 0)
@@ -135,13 +141,13 @@ class EtcdStore:
         return TxnResult(response.succeeded, response.header.revision)
 
     def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
-        """See `Store.watch`."""
+        """Yield batches of changes under `prefix` from `start_revision` on, with the guarantees of `Store.watch`."""
         start = prefix.encode()
         head = partial(self._head, prefix)
         return EtcdWatch(self._members, head, start, prefix_end(start), start_revision).changes()
 
     async def grant(self, ttl_s: int) -> Grant:
-        """See `Store.grant`. A grant whose answer got lost is repeated: the first lease then expires unused."""
+        """Create a lease of at least `ttl_s` seconds. A lost reply causes a retry; the first lease expires unused."""
         request = pb.LeaseGrantRequest(TTL=ttl_s)
 
         def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.LeaseGrantResponse]:
@@ -151,11 +157,11 @@ class EtcdStore:
         return Grant(response.ID, response.TTL)
 
     async def keepalive(self, lease_id: int) -> int:
-        """See `Store.keepalive`."""
+        """Renew a lease and return its TTL in seconds. Raises `LeaseLost` if it no longer exists."""
         return await self._keepalive.renew(lease_id)
 
     async def revoke(self, lease_id: int) -> None:
-        """See `Store.revoke`. Repeating it does no harm, so it is never indeterminate."""
+        """Revoke a lease if it exists, deleting its keys. Retries are safe, so it never raises `Indeterminate`."""
         request = pb.LeaseRevokeRequest(ID=lease_id)
 
         def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.LeaseRevokeResponse]:
@@ -167,7 +173,7 @@ class EtcdStore:
             return
 
     async def time_to_live(self, lease_id: int) -> int:
-        """See `Store.time_to_live`."""
+        """Return a lease's remaining TTL in whole seconds. Raises `LeaseLost` if it no longer exists."""
         request = pb.LeaseTimeToLiveRequest(ID=lease_id)
 
         def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.LeaseTimeToLiveResponse]:
@@ -179,7 +185,7 @@ class EtcdStore:
         return response.TTL
 
     async def status(self) -> Status:
-        """See `Store.status`."""
+        """Return the version, cluster leader, revision and database size reported by the etcd member in use."""
 
         async def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Status:
             answer = await member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
@@ -197,11 +203,11 @@ class EtcdStore:
         return await self._members.call("status", invoke, write=False)
 
     async def silent_members(self) -> tuple[str, ...]:
-        """See `Store.silent_members`."""
+        """Return the configured etcd endpoints that do not accept a connection."""
         return await self._members.silent()
 
     async def close(self) -> None:
-        """See `Store.close`."""
+        """Close all connections to etcd. Leases stay valid until they expire."""
         await self._keepalive.close()
         await self._members.close()
 
@@ -212,19 +218,19 @@ class EtcdStore:
         return await self._members.call(what, invoke, write=False)
 
     async def _head(self, prefix: str) -> Head:
-        """Cluster id and revision as of now; asked about a key of the prefix, which our user may read."""
+        """Return etcd's cluster id and current revision, by querying `prefix`, which this client may read."""
         response = await self._range(f"revision for {prefix}", pb.RangeRequest(key=prefix.encode(), count_only=True))
         return response.header.cluster_id, response.header.revision
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key after all that start with the prefix, as etcd's ``range_end``; a zero byte means no end."""
+    """Return the etcd ``range_end`` that selects all keys starting with `prefix`. A zero byte means no upper bound."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 
 
 def _about(ops: Sequence[Op]) -> str:
-    """Where a transaction writes, for the text of an error."""
+    """Return an error message suffix that names a transaction's first key, or "" if it has no operations."""
     if not ops:
         return ""
     first = ops[0]

@@ -13,6 +13,8 @@ from orchestrator.store.auth import (
     AddRole,
     AddUser,
     Allow,
+    DeleteRole,
+    DeleteUser,
     Disallow,
     Enable,
     Found,
@@ -35,11 +37,11 @@ _TYPES = {
 }
 _ACCESS = {number: access for access, number in _TYPES.items()}
 _CALL_S, _ATTEMPT_S = 10.0, 5.0
-"""Hashing a password takes etcd some tenths of a second of a slow machine; nobody waits here but a person."""
+"""Generous timeouts: etcd may take tenths of a second to hash a password, and only the CLI waits."""
 
 
 class EtcdAuth:
-    """Users and roles of one cluster; make it by `connect`. Raises what a store raises, and never names a password."""
+    """Manages etcd's users and roles. Create it with `connect`. Its StoreError messages never contain a password."""
 
     def __init__(self, members: Members, enabled: bool) -> None:
         self._members = members
@@ -55,7 +57,7 @@ class EtcdAuth:
         username: str | None = None,
         password: str | None = None,
     ) -> "EtcdAuth":
-        """Find out whether access control is on, and log in if so. Raises `Unavailable`, `Refused`."""
+        """Return a client that uses the password only if etcd has auth enabled. Raises `Unavailable`, `Refused`."""
         probe = Members(endpoints, clock, Login(tls), _ATTEMPT_S, _CALL_S)
         try:
             enabled = await _is_enabled(probe)
@@ -67,7 +69,7 @@ class EtcdAuth:
         return cls(Members(endpoints, clock, login, _ATTEMPT_S, _CALL_S), enabled)
 
     async def read(self) -> Found:
-        """Our users and roles, and root's."""
+        """Read bgplb's users and roles from etcd, along with the root user and role."""
         users: dict[str, frozenset[str]] = {}
         roles: dict[str, dict[Range, Access]] = {}
         for name in await self._names("users"):
@@ -81,17 +83,17 @@ class EtcdAuth:
             request = pb.AuthUserGetRequest(name=user)
             return frozenset((await member.auth.UserGet(request, metadata=metadata, timeout=timeout_s)).roles)
 
-        return await self._members.call(f"look at user {user}", invoke, write=False)
+        return await self._members.call(f"read of user {user}", invoke, write=False)
 
     async def _permissions_of(self, role: str) -> dict[Range, Access]:
         async def invoke(member: Member, metadata: Metadata, timeout_s: float) -> dict[Range, Access]:
             answer = await member.auth.RoleGet(pb.AuthRoleGetRequest(role=role), metadata=metadata, timeout=timeout_s)
             return {_range(perm): _ACCESS[perm.permType] for perm in answer.perm}
 
-        return await self._members.call(f"look at role {role}", invoke, write=False)
+        return await self._members.call(f"read of role {role}", invoke, write=False)
 
     async def _names(self, what: str) -> list[str]:
-        """Names of users or roles that are ours to look at."""
+        """Return the names of etcd's users or roles (`what` is "users" or "roles"), limited to root and bgplb's own."""
 
         async def users(member: Member, metadata: Metadata, timeout_s: float) -> Sequence[str]:
             answer = await member.auth.UserList(pb.AuthUserListRequest(), metadata=metadata, timeout=timeout_s)
@@ -105,7 +107,7 @@ class EtcdAuth:
         return [name for name in found if name == ROOT or name.startswith(OWN)]
 
     async def accepts(self, user: str, password: str) -> bool:
-        """Whether that is the user's password; while access control is off nobody can tell, and it is False."""
+        """Whether the password is correct. False while access control is off, because it cannot be checked."""
         if not self.enabled:
             return False
         request = pb.AuthenticateRequest(name=user, password=password)
@@ -118,7 +120,7 @@ class EtcdAuth:
         return True
 
     async def do(self, step: Step, passwords: Mapping[str, str]) -> None:
-        """Take one step; what another run has done at the same time is fine."""
+        """Apply one change to etcd's users or roles. Creating an existing one or deleting a missing one succeeds."""
 
         def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
             return _send(member.auth, step, passwords, metadata, timeout_s)
@@ -126,7 +128,7 @@ class EtcdAuth:
         try:
             await self._members.call(str(step), invoke, write=False)
         except Refused as error:
-            if "already exist" not in str(error):
+            if ("name not found" if isinstance(step, DeleteUser | DeleteRole) else "already exist") not in str(error):
                 raise
         if isinstance(step, Enable):
             self.enabled = True
@@ -139,7 +141,7 @@ class EtcdAuth:
 def _send(
     auth: "rpc.AuthAsyncStub", step: Step, passwords: Mapping[str, str], metadata: Metadata, timeout_s: float
 ) -> Awaitable[object]:
-    """The call that a step consists of."""
+    """Start the etcd Auth RPC that applies one access control change, and return the pending call."""
     match step:
         case AddRole(role):
             return auth.RoleAdd(pb.AuthRoleAddRequest(name=role), metadata=metadata, timeout=timeout_s)
@@ -166,12 +168,16 @@ def _send(
         case TakeRole(user, role):
             take = pb.AuthUserRevokeRoleRequest(name=user, role=role)
             return auth.UserRevokeRole(take, metadata=metadata, timeout=timeout_s)
+        case DeleteUser(user):
+            return auth.UserDelete(pb.AuthUserDeleteRequest(name=user), metadata=metadata, timeout=timeout_s)
+        case DeleteRole(role):
+            return auth.RoleDelete(pb.AuthRoleDeleteRequest(role=role), metadata=metadata, timeout=timeout_s)
         case Enable():
             return auth.AuthEnable(pb.AuthEnableRequest(), metadata=metadata, timeout=timeout_s)
 
 
 async def _is_enabled(members: Members) -> bool:
-    """Whether access control is on. etcd 3.4 has no call that says so: a log-in without a password shows it."""
+    """Return whether etcd's access control is on, by trying a login without a password: etcd 3.4 has no status call."""
 
     async def invoke(member: Member, _metadata: Metadata, timeout_s: float) -> bool:
         try:
@@ -185,7 +191,7 @@ async def _is_enabled(members: Members) -> bool:
             raise
         return True
 
-    return await members.call("look whether access control is on", invoke, write=False)
+    return await members.call("access control check", invoke, write=False)
 
 
 def _range(perm: pb.Permission) -> Range:

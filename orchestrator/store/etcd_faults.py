@@ -1,4 +1,4 @@
-"""Why etcd can't be connected, in one sentence: gRPC says of every fault of a certificate that nobody answers."""
+"""Diagnosis of TLS failures with etcd, all of which gRPC reports as a generic connection failure."""
 
 import asyncio
 import ssl
@@ -8,13 +8,13 @@ from orchestrator.config.sections import Etcd
 
 TRY_S = 3.0
 ALERT = "ALERT"
-"""In OpenSSL's reason: the other side speaks TLS, and says no."""
+"""Substring of OpenSSL's error reason when the peer speaks TLS and rejects the handshake."""
 
 
 async def tls_fault(etcd: Etcd, now_ms: int) -> str:
-    """Fault of certificates, or of http:// and https://, by the first member that shows it; else empty.
+    """Describe the first certificate or http/https mismatch found at any endpoint; "" if there is none.
 
-    `now_ms` is the wall time: a certificate ends by the time of day.
+    `now_ms` is the wall time, for the expiry check.
     """
     found = await asyncio.gather(*(_fault_of(etcd, endpoint, now_ms) for endpoint in etcd.endpoints))
     return next(filter(None, found), "")
@@ -27,7 +27,7 @@ async def _fault_of(etcd: Etcd, endpoint: str, now_ms: int) -> str:
         async with asyncio.timeout(TRY_S):
             fault = await _shake_hands(etcd, now_ms, scheme, host.strip("[]"), int(port))
     except (OSError, TimeoutError, ssl.SSLError):
-        return ""  # silent, or of another kind
+        return ""  # unreachable, or not a TLS problem
     return f"{endpoint}: {fault}" if fault else ""
 
 
@@ -42,31 +42,33 @@ async def _shake_hands(etcd: Etcd, now_ms: int, scheme: str, host: str, port: in
                 return ""
         return "it speaks TLS: write https://, with ca"
     context = ssl.create_default_context(cafile=etcd.ca)
+    # Verify as gRPC does. Python 3.13's strict default would blame a working CA that lacks the key usage extension.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if etcd.cert is not None and etcd.key is not None:
         context.load_cert_chain(str(etcd.cert), etcd.key, password="")
     try:
         await _talk(context, host, port)
     except ssl.SSLCertVerificationError as error:
-        return f"its certificate is not to be trusted: {error.verify_message}; is {etcd.ca} the CA that signed it?"
+        return f"its certificate is not trusted: {error.verify_message}; is {etcd.ca} the CA that signed it?"
     except ssl.SSLError as error:
         return _refused(etcd.cert, now_ms) if ALERT in str(error.reason) else ""
     return ""
 
 
 def _refused(cert: Path | None, now_ms: int) -> str:
-    """Why a member ends a connection that we trust; it hardly says more than "bad certificate"."""
+    """Return the likely reason why etcd rejected this client's TLS certificate, as its TLS alert gives no detail."""
     if cert is None:
-        return "it wants a certificate of ours: name one with cert and key"
+        return "it requires a client certificate: set cert and key"
     from cryptography.x509 import load_pem_x509_certificate
 
     end = load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     if end.timestamp() * 1000 < now_ms:
-        return f"our certificate {cert} ended on {end:%Y-%m-%d}: issue a new one"
-    return f"it does not take our certificate {cert}: was it signed by an authority that etcd trusts?"
+        return f"our certificate {cert} expired on {end:%Y-%m-%d}: issue a new one"
+    return f"it rejects our certificate {cert}: was it signed by a CA that etcd trusts?"
 
 
 async def _talk(context: ssl.SSLContext, host: str, port: int) -> None:
-    """With TLS 1.3 (RFC 8446) a client hears only after its handshake that its certificate is refused."""
+    """Connect and read a byte: in TLS 1.3 (RFC 8446) a client certificate is rejected only after the handshake."""
     context.set_alpn_protocols(["h2"])
     reader, writer = await asyncio.open_connection(host, port, ssl=context)
     try:

@@ -1,4 +1,4 @@
-"""One stream that renews any number of leases."""
+"""Renews any number of etcd leases over one gRPC keepalive stream."""
 
 import asyncio
 from collections import deque
@@ -15,7 +15,7 @@ Call = grpc.aio.StreamStreamCall[pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResp
 
 
 class EtcdKeepalive:
-    """Renews leases over one stream; a stream that fails once is thrown away with all renewals under way on it."""
+    """Renews etcd leases over one gRPC stream. Any error discards the stream and fails the attempts pending on it."""
 
     def __init__(self, members: Members) -> None:
         self._members = members
@@ -29,7 +29,7 @@ class EtcdKeepalive:
         """Streams opened so far; one is enough as long as nothing fails."""
 
     async def renew(self, lease_id: int) -> int:
-        """Renew at whichever member answers within the call's time; returns the seconds to live.
+        """Renew a lease and return its TTL in seconds, trying etcd members in turn until `call_timeout_s` elapses.
 
         Raises `LeaseLost`, `Unavailable`, `Refused`.
         """
@@ -83,9 +83,9 @@ class EtcdKeepalive:
             return self._call
 
     async def _read(self, call: Call) -> None:
-        """Hand each answer to the oldest renewal of that lease; when the stream ends, all under way have failed.
+        """Match each response to its lease's oldest pending renewal. When the stream ends, fail all pending ones.
 
-        etcd 3.7 (not 3.4) ends the stream of who renews a lease with keys that he may not write.
+        etcd 3.7 (not 3.4) closes the stream if the lease has keys that the user may not write.
         """
         failure: StoreError = Unavailable("keepalive stream lost")
         try:
@@ -119,10 +119,10 @@ class EtcdKeepalive:
             for answer in answers:
                 if not answer.done():
                     answer.set_exception(failure or Unavailable("keepalive stream lost"))
-                    answer.exception()  # its waiter may be gone already; that is no error of its own
+                    answer.exception()  # mark it retrieved, since the waiter may be gone
 
     async def close(self) -> None:
-        """End the stream; leases live on until they expire."""
+        """Close the keepalive stream to etcd. The leases stay valid until they expire."""
         if self._call is not None:
             self._drop(self._call)
         if self._reader is not None:

@@ -1,4 +1,4 @@
-"""Logging in to etcd: the certificates, the user and the password, the token that comes of it, and their renewal."""
+"""etcd authentication: certificates, passwords, auth tokens and credential reloading."""
 
 import asyncio
 from collections.abc import Callable
@@ -14,14 +14,14 @@ from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 
 _READ_AGAIN_S = 1.0
-"""How often what we log in with is read again while something is wrong with it."""
+"""Minimum interval between reloads of the credential files."""
 LONGEST_S = 5.0
-"""etcd hashes each password that it is shown, at a cost that it sets: a busy machine may take seconds over it."""
+"""Maximum login timeout. etcd hashes the password on each login, which can take seconds on a busy host."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """PEM texts: the authority that signed the members' certificates, and our own certificate if they ask for one."""
+    """TLS material in PEM: the CA of etcd's certificates, and an optional client certificate and key."""
 
     ca: bytes
     cert: bytes | None = None
@@ -32,7 +32,7 @@ class Tls:
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """How we show who we are: certificates for https, and a user with a password where those do not say it."""
+    """Client credentials: TLS material for https, and a user and password unless the certificate identifies us."""
 
     tls: Tls | None = None
     username: str | None = None
@@ -40,23 +40,23 @@ class Login:
 
 
 ReadAgain = Callable[[Login], Login]
-"""Told what we log in with, answers what the files say now; raises OSError for files that can't be used."""
+"""Takes the credentials in use and returns those now on disk. Raises OSError for unusable files."""
 
 
 class NotConnected(Exception):
-    """No connection to this member yet; nothing was sent. Never leaves the client."""
+    """A request was not sent because the etcd member is not connected. Handled inside the etcd client."""
 
 
 class LogInUnderWay(NotConnected):
-    """A log-in takes longer than one try may; it goes on by itself."""
+    """The login outlasted one attempt's timeout and continues in the background."""
 
 
 class LogIn:
-    """The login in use and its token. However many calls want a token, there is one log-in at a time.
+    """Holds the current credentials and auth token. Concurrent calls share one login.
 
-    ``read_again`` is asked before each log-in and after each connection that failed, at most once a second: so a
-    certificate or a password that is replaced in its file needs no restart. What can't be used (half a pair, while it
-    is being replaced) leaves in force what was known.
+    ``read_again`` is called before each login and after each failed connection, at most once a second, so replacing a
+    certificate or password needs no restart. If the files are unusable (say, a half-replaced key pair), the previous
+    credentials stay in use.
     """
 
     def __init__(self, login: Login, clock: Clock, attempt_timeout_s: float, read_again: ReadAgain | None) -> None:
@@ -64,7 +64,7 @@ class LogIn:
             raise ValueError("etcd user name and password go together")
         self.login = login
         self.unreadable = ""
-        """What is wrong with the files, to be told with the failure that made us look; empty if nothing is."""
+        """The last reload error, as a suffix for connection errors; empty if there was none."""
         self._clock = clock
         self._read = read_again
         self._read_at_s = clock.now()
@@ -74,7 +74,7 @@ class LogIn:
         self._task: asyncio.Task[None] | None = None
 
     def look_again(self) -> None:
-        """Take what the files say now."""
+        """Reload the credential files, at most once a second."""
         now_s = self._clock.now()
         if self._read is None or now_s < self._read_at_s + _READ_AGAIN_S:
             return
@@ -86,15 +86,15 @@ class LogIn:
             self.unreadable = f"; {error.filename}: {error.strerror}"
 
     def forget(self) -> None:
-        """Log in again before the next call."""
+        """Discard the etcd auth token, so that the next request logs in again."""
         self._token = None
         self._open_to_all = False
 
     async def token(self, auth: "rpc.AuthAsyncStub", endpoint: str) -> str | None:
-        """Token for every call, None if none is needed. Logs in first if needed, at that member.
+        """Return the etcd auth token, logging in at `endpoint` if needed. Returns None if no token is required.
 
-        Where access control is off nobody logs in, until etcd says that it is on: so it can be turned on under running
-        daemons. Raises AioRpcError, `Refused`, `LogInUnderWay`.
+        While access control is off, no further login is tried until etcd demands one, so it can be enabled under
+        running daemons. Raises AioRpcError, `Refused`, `LogInUnderWay`.
         """
         if self.login.username is None or self._token is not None or self._open_to_all:
             return self._token
@@ -110,7 +110,7 @@ class LogIn:
         return self._token
 
     async def _log_in(self, auth: "rpc.AuthAsyncStub", endpoint: str) -> None:
-        """One try. One that comes to nothing for lack of time leaves more time to the next, at another member."""
+        """Make one attempt to obtain an etcd auth token. A timeout doubles the time limit of the next attempt."""
         self.look_again()
         name = self.login.username or ""
         request = pb.AuthenticateRequest(name=name, password=self.login.password or "")
@@ -130,7 +130,7 @@ class LogIn:
             self._open_to_all = True
 
     async def close(self) -> None:
-        """End a log-in that is under way."""
+        """Cancel the etcd login that is in progress, if any."""
         if self._task is not None:
             self._task.cancel()
             with suppress(asyncio.CancelledError, grpc.aio.AioRpcError, Refused):

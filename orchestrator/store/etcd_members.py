@@ -1,4 +1,4 @@
-"""Channels to the members of an etcd cluster: choice of the member, deadlines, log-in, and what each failure means."""
+"""gRPC channels to etcd's members: endpoint rotation, deadlines, login and error classification."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -19,13 +19,13 @@ Result = TypeVar("Result")
 # etcd answers pings more often than every 5 s, and any without a call under way, with GOAWAY too_many_pings.
 _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 1_500),
+    ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 0),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.http2.ping_timeout_ms", 1_500),
+    ("grpc.http2.ping_timeout_ms", 5_000),
     ("grpc.http2.bdp_probe", 0),  # these are pings as well
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 600),  # how long one connection may take to stand, TLS included
+    ("grpc.min_reconnect_backoff_ms", 5_000),  # the connect timeout: TCP, TLS and HTTP/2 take up to four round trips
     ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.enable_retries", 0),  # only we know which calls may be repeated
     ("grpc.use_local_subchannel_pool", 1),
@@ -35,16 +35,21 @@ _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
 _FIRST_PAUSE_S = 0.01
 _LONGEST_PAUSE_S = 0.1
 
+_ROUND_TRIPS = 4
+_MOST_PATIENCE = 5.0
+"""Timeouts grow until a try may take `_ROUND_TRIPS` times the measured latency, but by no more than this factor."""
+
 _TOKEN_TEXTS = ("invalid auth token", "revision of auth store is old", "user name is empty")
-_NOT_APPLIED_TEXTS = ("etcdserver: no leader", "etcdserver: too many requests")
+_LEARNER_TEXT = "not supported for learner"
+_NOT_APPLIED_TEXTS = ("etcdserver: no leader", "etcdserver: too many requests", _LEARNER_TEXT)
 
 
 class AnswerTooLarge(Refused):
-    """More than a channel takes: ask for less at once."""
+    """The response exceeds the gRPC message limit. Request fewer keys."""
 
 
 class Member:
-    """One channel and the stubs on it. A channel per member lets TLS check each member's own name."""
+    """The gRPC channel and stubs for one etcd member. Separate channels let TLS verify each member's own name."""
 
     def __init__(self, endpoint: str, tls: Tls | None) -> None:
         scheme, separator, rest = endpoint.rpartition("://")
@@ -57,7 +62,7 @@ class Member:
         self._connect(tls)
 
     def _connect(self, tls: Tls | None) -> None:
-        """A new channel, that is not used before somebody calls."""
+        """Create the channel and its stubs. It connects on first use."""
         self.tls = tls
         options: list[tuple[str, int | str]] = list(_CHANNEL_OPTIONS)
         if tls is None:
@@ -71,12 +76,13 @@ class Member:
         self.watch = rpc.WatchStub(self.channel)
         self.lease = rpc.LeaseStub(self.channel)
         self.auth = rpc.AuthStub(self.channel)
+        self.cluster = rpc.ClusterStub(self.channel)
         self.maintenance = rpc.MaintenanceStub(self.channel)
 
     async def renew(self, tls: Tls | None) -> None:
-        """Throw away a channel that can't connect, for one with these certificates.
+        """Replace this member's gRPC channel with one that uses the certificates in `tls`.
 
-        Others may be waiting on the old one at this moment, and closing it would cancel them: it is closed later.
+        The old channel stays open until the next renewal or `close`, so that requests in flight are not cancelled.
         """
         former, self._former = self._former, self.channel
         self._connect(tls)
@@ -84,17 +90,17 @@ class Member:
             await former.close()
 
     async def close(self) -> None:
-        """Close what is open; calls under way end with an error."""
+        """Close this member's current and previous gRPC channels. Requests in flight fail."""
         channels = [self.channel] if self._former is None else [self.channel, self._former]
         await asyncio.gather(*(channel.close() for channel in channels))
 
     async def connected(self, limit_s: float) -> None:
-        """Wait until the channel is ready; raises `NotConnected` at the first failure or after the limit.
+        """Wait for the gRPC channel to connect. Raises `NotConnected` on the first failure or after `limit_s`.
 
-        Waiting here, before the call, is what makes a write to an unreachable member known not to have happened.
+        Call it before a write: if it fails, the write was never sent and is safe to retry.
         """
         if self.channel.get_state() is grpc.ChannelConnectivity.READY:
-            return  # as nearly always: without a timer
+            return  # the common case needs no timer
         try:
             async with asyncio.timeout(limit_s):
                 while (state := self.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
@@ -106,15 +112,17 @@ class Member:
 
 
 def wants_new_token(error: grpc.aio.AioRpcError) -> bool:
-    """Whether the call failed only because the log-in token is missing or too old."""
+    """Return whether an etcd request failed only because its auth token is missing or has expired."""
     details = error.details() or ""
     return error.code() is grpc.StatusCode.UNAUTHENTICATED or any(text in details for text in _TOKEN_TEXTS)
 
 
 def final_error(error: grpc.aio.AioRpcError, what: str, endpoint: str, lease_id: int) -> StoreError | None:
-    """The error for an answer that no other member would change; None if another try makes sense."""
+    """Map a permanent gRPC failure to a StoreError. Returns None if a retry could succeed."""
     code, details = error.code(), error.details() or ""
     text = f"{what} at {endpoint}: {details} ({code.name})"
+    if _LEARNER_TEXT in details:  # a member that is being added; another one can answer
+        return None
     match code:
         case grpc.StatusCode.NOT_FOUND if "lease" in details:
             return LeaseLost(lease_id)
@@ -122,7 +130,7 @@ def final_error(error: grpc.aio.AioRpcError, what: str, endpoint: str, lease_id:
             return Refused(f"{text}; compact and defragment etcd, then disarm its NOSPACE alarm")
         case grpc.StatusCode.RESOURCE_EXHAUSTED if "larger than max" in details:
             return AnswerTooLarge(text)
-        case grpc.StatusCode.OUT_OF_RANGE:  # a read at a revision that is no more, or not yet
+        case grpc.StatusCode.OUT_OF_RANGE:  # the revision is compacted or in the future
             return Compacted(0)
         case grpc.StatusCode.PERMISSION_DENIED:
             return Refused(f"{text}; grant this user the key range in etcd")
@@ -137,16 +145,16 @@ def final_error(error: grpc.aio.AioRpcError, what: str, endpoint: str, lease_id:
 
 
 def surely_not_applied(error: grpc.aio.AioRpcError) -> bool:
-    """Whether a write that failed so can't have been applied. In doubt: it can."""
+    """Return whether the gRPC error of a failed write proves that etcd did not apply it, so that a retry is safe."""
     details = error.details() or ""
     return any(text in details for text in _NOT_APPLIED_TEXTS)
 
 
 class Members:
-    """All members, the one in use, and calls with rotation.
+    """Sends calls to the current etcd member, and rotates to the next on failure.
 
-    ``attempt_timeout_s`` bounds one try at one member, ``call_timeout_s`` all tries of a call. ``read_again``: see
-    `LogIn`.
+    ``attempt_timeout_s`` limits each attempt, and ``call_timeout_s`` the call including retries; both increase when
+    latency is high. ``read_again`` reloads the credential files.
     """
 
     def __init__(
@@ -162,6 +170,10 @@ class Members:
             raise ValueError("the store needs at least one etcd endpoint")
         self.attempt_timeout_s = attempt_timeout_s
         self.call_timeout_s = call_timeout_s
+        self.patience = 1.0
+        """The factor by which timeouts exceed the configured ones at present."""
+        self._timed_out: set[Member] = set()
+        """Members at which a try has timed out since the last reply."""
         self.clock = clock
         self._members = [Member(endpoint, login.tls) for endpoint in endpoints]
         self._current = 0
@@ -169,20 +181,42 @@ class Members:
 
     @property
     def current(self) -> Member:
-        """The member that calls go to."""
+        """The etcd cluster member to which requests are currently sent."""
         return self._members[self._current]
 
+    def add(self, endpoint: str) -> None:
+        """Add an endpoint to the rotation, unless it is known. Raises ValueError if it is invalid."""
+        if all(each.endpoint != endpoint.rpartition("://")[2].rstrip("/") for each in self._members):
+            self._members.append(Member(endpoint, self._log_in.login.tls))
+
+    def _scale(self, patience: float) -> None:
+        patience = min(max(patience, 1.0), _MOST_PATIENCE)
+        self.attempt_timeout_s *= patience / self.patience
+        self.call_timeout_s *= patience / self.patience
+        self.patience = patience
+        self._timed_out.clear()
+
+    def _replied(self, latency_s: float) -> None:
+        """Scale the request timeouts to a reply's latency. They can rise in one step, but fall by at most 20%."""
+        self._scale(self.patience * max(_ROUND_TRIPS * latency_s / self.attempt_timeout_s, 0.8))
+
+    def _back_off(self, member: Member) -> None:
+        """Record a timeout. Once every member has timed out, assume a slow path and double the timeouts."""
+        self._timed_out.add(member)
+        if len(self._timed_out) == len(self._members):
+            self._scale(2 * self.patience)
+
     def rotate(self, failed: Member) -> None:
-        """Go to the next member, unless another call that saw the same failure has done so."""
+        """Switch to the next etcd member, unless a concurrent request has already switched away from `failed`."""
         if self.current is failed:
             self._current = (self._current + 1) % len(self._members)
 
     def forget_token(self) -> None:
-        """Log in again before the next call."""
+        """Discard the etcd auth token, so that the next request logs in again."""
         self._log_in.forget()
 
     async def ready(self, member: Member, limit_s: float) -> None:
-        """Wait for the member's connection, as `Member.connected`; after a failure the next try has today's files."""
+        """Wait up to `limit_s` for an etcd member to connect. Otherwise reload credentials and raise `NotConnected`."""
         try:
             await member.connected(limit_s)
         except NotConnected as error:
@@ -193,9 +227,9 @@ class Members:
             raise NotConnected(f"{error}{self._log_in.unreadable}") from error
 
     async def metadata(self, member: Member) -> Metadata:
-        """Metadata for every call; logs in first if needed. Raises AioRpcError, `Refused`, `NotConnected`.
+        """Return a request's gRPC metadata, logging in first if needed. Raises AioRpcError, `Refused`, `NotConnected`.
 
-        ``hasleader`` makes a member that lost its quorum say so at once instead of hanging or going deaf.
+        The ``hasleader`` header makes an etcd member without quorum return an error instead of hanging.
         """
         token = await self._log_in.token(member.auth, member.endpoint)
         leader: Metadata = (("hasleader", "true"),)
@@ -209,17 +243,22 @@ class Members:
         write: bool,
         lease_id: int = 0,
     ) -> Result:
-        """Call until a member answers or the call's time is over.
+        """Run the RPC `invoke` on etcd members in turn until one replies or `call_timeout_s` elapses; return the reply.
 
         With ``write`` a try whose outcome is unknown ends the call with `Indeterminate`; otherwise it is repeated.
-        While a log-in takes its time the call is given up to 5 s more: nothing else could be answered before it.
+        A slow login extends the deadline by up to 5 s, because no request can succeed before it completes.
         Raises `Unavailable`, `Indeterminate`, `Refused`, `LeaseLost`.
         """
-        end = self.clock.now() + self.call_timeout_s
+        limit_s = self.call_timeout_s
+        end = self.clock.now() + limit_s
         longest = end + LONGEST_S
         pause_s = _FIRST_PAUSE_S
         last = "no try was made"
+        connecting: list[Member] = []
         while (left_s := end - self.clock.now()) > 0:
+            # On a long path a connection takes more than one try's time: use it, rather than begin yet another.
+            if late := next((m for m in connecting if m.channel.get_state() is grpc.ChannelConnectivity.READY), None):
+                self._current, connecting = self._members.index(late), []
             member = self.current
             sent = False
             try:
@@ -227,14 +266,20 @@ class Members:
                 metadata = await self.metadata(member)
                 sent = True
                 # gRPC itself ends the call at this deadline, so no other time limit is needed around it.
-                return await invoke(member, metadata, min(max(end - self.clock.now(), 0.001), self.attempt_timeout_s))
+                sent_s = self.clock.now()
+                result = await invoke(member, metadata, min(max(end - sent_s, 0.001), self.attempt_timeout_s))
+                self._replied(self.clock.now() - sent_s)
+                return result
             except LogInUnderWay as error:
                 last = str(error)
                 end = min(self.clock.now() + self.call_timeout_s, longest)
             except NotConnected as error:
                 last = str(error)
+                connecting.append(member)
             except grpc.aio.AioRpcError as error:
                 last = f"{member.endpoint}: {error.details()} ({error.code().name})"
+                if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    self._back_off(member)
                 if wants_new_token(error) and self._log_in.login.username is not None:
                     self.forget_token()
                 elif (final := final_error(error, what, member.endpoint, lease_id)) is not None:
@@ -247,10 +292,10 @@ class Members:
             self.rotate(member)
             await self.clock.sleep(pause_s)
             pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
-        raise Unavailable(f"{what}: no etcd member answered within {self.call_timeout_s} s, last {last}; is etcd up?")
+        raise Unavailable(f"{what}: no etcd member answered within {round(limit_s, 2)} s, last {last}; is etcd up?")
 
     async def silent(self) -> tuple[str, ...]:
-        """Members whose channel does not come to stand within one try's time; all are tried at once."""
+        """Return the endpoints that do not connect within one attempt's timeout. All are tried concurrently."""
 
         async def is_silent(member: Member) -> bool:
             try:
@@ -259,8 +304,9 @@ class Members:
                 return True
             return False
 
-        words = await asyncio.gather(*map(is_silent, self._members))
-        return tuple(member.endpoint for member, silent in zip(self._members, words, strict=True) if silent)
+        members = list(self._members)
+        results = await asyncio.gather(*map(is_silent, members))
+        return tuple(member.endpoint for member, silent in zip(members, results, strict=True) if silent)
 
     async def close(self) -> None:
         """Close all channels; calls under way end with an error."""

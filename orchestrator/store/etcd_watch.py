@@ -1,4 +1,4 @@
-"""One watch that outlives members: it resumes after the last event seen and notices a member that hangs."""
+"""An etcd watch that detects a hung member and resumes at another, after the last event received."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -13,9 +13,9 @@ from orchestrator.store.port import Change, Compacted, Refused, StoreChanged, Un
 from orchestrator.store.stubs import etcd_pb2 as pb
 
 _IDLE_S = 0.5
-"""Silence after which the member is asked for a sign of life. gRPC's own pings need 2.5 s or more to find a hang."""
+"""Idle time after which a progress notification is requested. gRPC's pings need 2.5 s or more to detect a hang."""
 _DEAD_S = 1.0
-"""Silence after the question that makes the member dead."""
+"""Timeout for that progress notification."""
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 0.5
 
@@ -25,11 +25,11 @@ Head = tuple[int, int]
 
 
 class _StreamEnded(Exception):
-    """The stream is of no use any more; open another."""
+    """The gRPC watch stream was closed or cancelled, and a new one must be opened."""
 
 
 class EtcdWatch:
-    """The changes below one prefix; see `Store.watch` for what it promises.
+    """Streams the changes under one etcd key prefix, reconnecting as needed. `Store.watch` lists the guarantees.
 
     It resumes at the last *event's* revision + 1, never at a revision from a header: a header may be ahead of the
     events that are still to come on the stream.
@@ -50,18 +50,18 @@ class EtcdWatch:
         self._next = start_revision
         self._cluster_id: int | None = None
         self._call: Call | None = None
-        self._begun: list[Change] = []
-        """Of an answer that comes in pieces, those that are here."""
+        self._fragments: list[Change] = []
+        """Changes from the fragments of a response that is still incomplete."""
 
     async def changes(self) -> AsyncGenerator[tuple[Change, ...], None]:
-        """One item for each answer of the server. Raises `Compacted`, `StoreChanged`, `Refused`."""
+        """Yield the key changes of each etcd watch response. Raises `Compacted`, `StoreChanged`, `Refused`."""
         pause_s = _FIRST_PAUSE_S
         while True:
             member = self._members.current
             try:
                 response = await self._open(member)
                 while True:
-                    if not response.created and not self._goes_on(response):
+                    if not response.created and not self._buffer_fragment(response):
                         pause_s = _FIRST_PAUSE_S
                         yield self._take(response)
                     response = await self._next_response()
@@ -76,11 +76,11 @@ class EtcdWatch:
             pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
 
     async def _open(self, member: Member) -> pb.WatchResponse:
-        """Start the stream; returns the first answer, which pins where the watch begins."""
+        """Open an etcd watch stream to `member`, resuming after the last event if any; return its first response."""
         await self._members.ready(member, self._members.attempt_timeout_s)
         call = member.watch.Watch(metadata=await self._members.metadata(member))
         self._call = call
-        self._begun.clear()
+        self._fragments.clear()
         create = pb.WatchCreateRequest(
             key=self._key, range_end=self._range_end, start_revision=self._next, fragment=True
         )
@@ -95,7 +95,7 @@ class EtcdWatch:
         return response
 
     async def _check_store(self, header: pb.ResponseHeader) -> None:
-        """Refuse another or an older store: there our next revision lies in the future, and a watch just waits."""
+        """Raise StoreChanged for a different or restored cluster, where the watch would wait for a future revision."""
         if self._cluster_id is None:
             self._cluster_id = header.cluster_id
             return
@@ -107,7 +107,7 @@ class EtcdWatch:
             )
 
     async def _next_response(self) -> pb.WatchResponse:
-        """The next answer; asks for a sign of life after a silence. Raises TimeoutError if none comes.
+        """Read the next response, requesting a progress notification when idle. Raises TimeoutError.
 
         A read must not be cancelled while the stream is to be kept: gRPC then ends the stream. So it runs as a task.
         """
@@ -117,7 +117,7 @@ class EtcdWatch:
         try:
             done, _ = await asyncio.wait({read}, timeout=_IDLE_S)
             if not done:
-                async with asyncio.timeout(_DEAD_S):
+                async with asyncio.timeout(_DEAD_S * self._members.patience):
                     await _write(call, pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
                     await asyncio.wait({read})
             response = read.result()
@@ -143,15 +143,15 @@ class EtcdWatch:
                 self._members.forget_token()
             raise _StreamEnded
 
-    def _goes_on(self, response: pb.WatchResponse) -> bool:
-        """Whether this is a piece, and the next one has more of the same answer: a revision may be split over them."""
+    def _buffer_fragment(self, response: pb.WatchResponse) -> bool:
+        """Buffer the events of a partial etcd watch response, and return True if more fragments of it will follow."""
         if response.fragment:
-            self._begun += map(_change, response.events)
+            self._fragments += map(_change, response.events)
         return response.fragment
 
     def _take(self, response: pb.WatchResponse) -> tuple[Change, ...]:
-        whole = [*self._begun, *map(_change, response.events)]
-        self._begun.clear()
+        whole = [*self._fragments, *map(_change, response.events)]
+        self._fragments.clear()
         changes = tuple(change for change in whole if change.mod_revision >= self._next)
         if changes:
             self._next = changes[-1].mod_revision + 1
@@ -172,7 +172,7 @@ class EtcdWatch:
 
 
 async def _write(call: Call, request: pb.WatchRequest) -> None:
-    """Send on the stream. Raises `_StreamEnded` if it ended in the same instant, which gRPC calls an invalid state."""
+    """Send a request on the watch stream. Raises `_StreamEnded` if the stream has just closed."""
     try:
         await call.write(request)
     except asyncio.InvalidStateError as error:

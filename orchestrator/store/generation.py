@@ -1,44 +1,94 @@
-"""Which store this is, and what a daemon remembers of the one that it obeys.
+"""Store identity: detects that etcd was replaced, wiped or restored from a backup.
 
-A store has a generation, a UUID under the key `meta`. A daemon keeps on its disk the generation, the cluster id and the
-highest revision that it has seen, and refuses a store that is another one or went backwards: a backup that was put
-back, a folder of data that was lost, another cluster behind the same address. Numbers of the fence would come twice.
-`bgplb store accept` gives such a store a new generation, which names those that it follows.
+A store's generation is a UUID under the key `meta`. Each daemon saves the generation, the cluster id and the highest
+revision it has seen, and rejects a store that differs or went backwards, because fencing epochs would be reused. `bgplb
+store accept` gives such a store a new generation, which lists the ones that it succeeds.
+
+A store in a newer format than this version reads is rejected in the same way, and cannot be accepted.
+
+A fencing epoch is the increasing number on each routing change, by which edge routers reject stale changes.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from fsm.ports import Clock
 from fsm.records import SCHEMA
 from orchestrator.store.keys import Keys
-from orchestrator.store.port import Store, Unavailable
-from orchestrator.store.records import decode
+from orchestrator.store.port import Change, Store, StoreChanged, Unavailable
+from orchestrator.store.records import RecordError, UnsupportedFormat, decode, require_supported
+
+FORMAT = 2
+"""The version of the key layout, as `SCHEMA` is of each record. See `orchestrator.store.migrations`."""
 
 REMEMBER_EVERY_S = 10.0
-"""How old the revision on disk may be, in seconds: a backup that is younger is not noticed after a restart."""
+"""Interval for saving the revision. After a restart, a restore of a backup younger than this goes unnoticed."""
 
-ACCEPT = "'bgplb store accept' makes it usable if it is meant to be"
+ACCEPT = "'bgplb store accept' makes it usable, if this is intended"
 
 
 @dataclass(frozen=True, slots=True)
 class Meta:
-    """The value of `meta`. `accepts`: generations that this one follows; `created` is RFC 3339, for people."""
+    """The record in etcd's `meta` key, which identifies the store by a UUID (`generation`).
+
+    `accepts` lists the earlier generations that this one replaces. `created` is an RFC 3339 time.
+    """
 
     generation: str
     created: str = ""
     accepts: tuple[str, ...] = ()
     schema: int = SCHEMA
+    format: int = 1
+    """The key layout. Releases without this field drop it when they rewrite `meta`, and the migration runs again."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Format:
+    """The version fields of etcd's `meta` key, which can be decoded whatever the store's format."""
+
+    format: int = 1
+    schema: int = SCHEMA
+
+
+def read_meta(data: bytes, key: str) -> Meta:
+    """Decode the record that holds the etcd store's UUID and data format version.
+
+    Raises UnsupportedFormat if the format is too new for this release, and RecordError if the record is corrupt.
+    """
+    require_format(data, key)
+    return decode(data, Meta, key)
+
+
+def require_format(data: bytes, key: str) -> None:
+    """Raise UnsupportedFormat if the store's metadata (`data`) declares a format too new for this release.
+
+    Corrupt data raises nothing.
+    """
+    require_supported(data, key)
+    try:
+        found = decode(data, _Format, key).format
+    except RecordError:
+        return
+    if found > FORMAT:
+        what = f"the store has format {found}, this version reads formats up to {FORMAT}; update bgplb"
+        raise UnsupportedFormat(key, what)
+
+
+async def check_format(store: Store, keys: Keys) -> None:
+    """Raise UnsupportedFormat if the data format in etcd is too new for this release, or StoreError on failure."""
+    if kv := await store.get(keys.meta):
+        require_format(kv.value, kv.key)
 
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """The store that is obeyed. `generation` is empty as long as nobody has led on it; `cluster_id` 0: never seen one.
+    """What a daemon saves on disk about its etcd store, to detect that the store was replaced or restored.
 
-    `born_revision`: where the store stood when an edge without a past came to it; what was written up to there was
-    not meant for that edge. 0 for one that knows what it has accepted. `went_back`: the store was once found at a
-    lower revision than before; it stays refused, however far it has come since.
+    `cluster_id` is 0 before first contact. `generation` is the store's UUID, empty until a leader has assigned one.
+    `born_revision` is the revision at which an edge without saved state first connected (else 0); desired state written
+    up to then was not meant for that edge. `went_back` records a revision rollback, so that the store stays rejected
+    even after its revision catches up.
     """
 
     cluster_id: int = 0
@@ -50,7 +100,10 @@ class Memory:
 
 
 def compare(memory: Memory, meta: Meta | None, cluster_id: int, revision: int) -> Memory | str:
-    """The memory from here on, or in what way the store is not the one that is remembered."""
+    """Check the etcd store's UUID, cluster id and revision against those that the daemon saved (`memory`).
+
+    Returns the updated values to save, or the reason to reject the store.
+    """
     generation = meta.generation if meta else ""
     adopted = Memory(cluster_id, generation, revision)
     if not memory.cluster_id:
@@ -59,19 +112,19 @@ def compare(memory: Memory, meta: Meta | None, cluster_id: int, revision: int) -
         return adopted
     if memory.generation and generation != memory.generation:
         what = f"is of generation {generation}" if meta else "has no generation: it is new, or was emptied"
-        return f"the store {what}; the one obeyed so far is of generation {memory.generation}; {ACCEPT}"
+        return f"the store {what}; expected generation {memory.generation}; {ACCEPT}"
     if cluster_id != memory.cluster_id:
-        return f"the store is cluster {cluster_id:x}; the one obeyed so far is {memory.cluster_id:x}; {ACCEPT}"
+        return f"the store is cluster {cluster_id:x}; expected cluster {memory.cluster_id:x}; {ACCEPT}"
     if revision < memory.revision or memory.went_back:
         return f"the store went back; it is at revision {revision}, and was at {memory.revision} before; {ACCEPT}"
     return replace(memory, generation=generation, revision=revision)
 
 
 class Recollection:
-    """The memory of one daemon, and its word on the store at hand.
+    """Tracks the etcd store's cluster id, UUID and revision, so that a daemon rejects a replaced or restored store.
 
-    `save` makes a memory durable, or answers why it could not; `ground` is a prefix that the daemon may list; `blank`
-    says whether it has no past.
+    `save` persists these and returns an error message or "". `ground` is any key prefix that the daemon may read.
+    `blank` returns True if the daemon lacks the saved state with which it rejects stale routing changes.
     """
 
     def __init__(
@@ -82,24 +135,28 @@ class Recollection:
         save: Callable[[Memory], Awaitable[str]] | None = None,
         blank: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._keys, self._ground, self._save, self._blank = keys, ground, save, blank
+        self._keys, self._readable_prefix, self._save, self._blank = keys, ground, save, blank
         self._memory = memory or Memory()
-        if blank():  # it has lost what it had accepted since it was born, if it ever was
+        if blank():  # the fencing state is gone, so the saved first-contact revision no longer applies
             self._memory = replace(self._memory, born_revision=0)
         self._reached = self._memory.revision
         self._saved = self.memory
         self.refusal = ""
-        """Why the store at hand is not obeyed; empty when it is."""
+        """Why the connected store is rejected; empty if it is accepted."""
+        self.unsupported: UnsupportedFormat | None = None
+        """Set while the reason for `refusal` is data of a newer version."""
+        self._meta_key = keys.meta
+        self._leader_prefixes = keys.specs_prefix, keys.machines_prefix, keys.desired_all_prefix
         self.unsaved = ""
-        """Why the memory is not on disk; empty when it is."""
+        """Why the identity could not be saved; empty if it was."""
         self.adoptions = 0
-        """Times that another store took the place of the one that was obeyed: nothing known of that one holds here."""
+        """How often a replacement store was accepted. Each time invalidates everything cached from the old one."""
         self.looks = 0
-        """Times that the store was looked at, and answered."""
+        """The number of completed identity checks."""
 
     @property
     def memory(self) -> Memory:
-        """The memory as it is now. `saw` hears of each heartbeat: the record is made when somebody asks for it."""
+        """The etcd store's cluster id, UUID and highest seen revision. Built on demand: every heartbeat changes it."""
         if self._reached != self._memory.revision:
             self._memory = replace(self._memory, revision=self._reached)
         return self._memory
@@ -110,16 +167,28 @@ class Recollection:
 
     @property
     def generation(self) -> str:
-        """Generation of the store that is obeyed; empty as long as nobody has led on it."""
+        """The UUID that identifies the etcd store this daemon uses; empty until a leader has initialised the store."""
         return self._memory.generation
 
     async def recognise(self, store: Store) -> bool:
-        """Look at the store: whether it is the one. Raises what reads of the store raise, and RecordError."""
-        before = self.memory  # while the answer is on its way, `saw` may hear of what is newer than it
+        """Check that etcd was not replaced or restored and has a supported format; return whether it may be used.
+
+        If so, save its cluster id, UUID and revision; otherwise put the reason in `refusal`. A daemon trusts the first
+        store that it sees, and a replacement approved with `bgplb store accept`. Raises StoreError, RecordError.
+        """
+        before = self.memory  # `saw` may record a newer revision while the reads are in flight
         kv = await store.get(self._keys.meta)
-        meta = decode(kv.value, Meta, kv.key) if kv is not None else None
-        snapshot = await store.list(self._ground)
+        try:
+            meta = read_meta(kv.value, kv.key) if kv is not None else None
+            if self.unsupported is not None and (record := await store.get(self.unsupported.key)):
+                require_supported(record.value, record.key)
+        except UnsupportedFormat as error:
+            self.looks += 1
+            self._reject(error)
+            return False
+        snapshot = await store.list(self._readable_prefix)
         self.looks += 1
+        self.unsupported = None
         verdict = compare(before, meta, snapshot.cluster_id, snapshot.revision)
         if isinstance(verdict, str):
             self.refusal = verdict
@@ -142,15 +211,34 @@ class Recollection:
         await self.write()
         return True
 
+    def screen(self, changes: Iterable[Change]) -> None:
+        """Reject the store and raise StoreChanged if a watch event holds data in a format too new for this release.
+
+        Keys that agents and operators can write are exempt: they must not be able to stop the orchestrators.
+        """
+        try:
+            for change in changes:
+                if change.value is not None and change.key == self._meta_key:
+                    require_format(change.value, change.key)
+                elif change.value is not None and change.key.startswith(self._leader_prefixes):
+                    require_supported(change.value, change.key)
+        except UnsupportedFormat as error:
+            raise self._reject(error) from error
+
+    def _reject(self, error: UnsupportedFormat) -> StoreChanged:
+        """Mark the store as rejected for its newer data format, and return the `StoreChanged` to raise."""
+        self.unsupported, self.refusal = error, str(error)
+        return StoreChanged(self.refusal)
+
     def saw(self, revision: int) -> None:
-        """The store that is obeyed has come as far as that."""
+        """Update the highest etcd revision seen, used to detect a restore. Does nothing while the store is rejected."""
         if revision > self._reached and not self.refusal:
             self._reached = revision
 
     async def write(self) -> None:
-        """Make it durable, if it has changed. Where that fails it is tried again the next time.
+        """Save the store's cluster id, UUID and revision to disk if they changed. The next call retries a failure.
 
-        What a daemon then forgets is how far the store had come: it would not notice a backup that was put back.
+        Until then, a restarted daemon could miss a restore from backup.
         """
         memory = self.memory
         if self._save is not None and memory != self._saved:
@@ -159,15 +247,19 @@ class Recollection:
                 self._saved = memory
 
     async def keep(self, store: Store, clock: Clock) -> None:
-        """Write now and then, and learn the generation of a store that had none; for ever. Raises Refused."""
+        """Periodically check the store's format and save its latest revision to disk. Raises Refused, StoreChanged."""
         while True:
             await clock.sleep(REMEMBER_EVERY_S)
-            with suppress(Unavailable):
-                await self.learn(store)
+            try:
+                with suppress(Unavailable):
+                    await check_format(store, self._keys)
+                    await self.learn(store)
+            except UnsupportedFormat as error:
+                raise self._reject(error) from error
             await self.write()
 
     async def learn(self, store: Store) -> bool:
-        """Look whether a store that had no generation has one by now; whether it is known."""
+        """Read the store's generation UUID from the `meta` key if it is unknown. Returns whether it is known now."""
         if not self.generation:
             kv = await store.get(self._keys.meta)
             if kv is None:

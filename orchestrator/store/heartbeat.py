@@ -1,26 +1,28 @@
-"""The sign of life: a numbered record, written at a steady pace with the session's lease."""
+"""Heartbeats: a sequence number written at a fixed interval under the daemon's lease."""
 
+import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgspec
 
 from fsm.ports import Clock
 from orchestrator.store.lease import LeaseSession
-from orchestrator.store.port import Indeterminate, LeaseLost, Store, Unavailable
+from orchestrator.store.port import Indeterminate, LeaseLost, Store, StoreError, Unavailable
 
 SCHEMA = 1
 _REMEMBERED = 64
 _LOOK_EVERY_S = 0.5
 _SILENT_AFTER_S = 3.0
-"""So long after the last beat that it took, a store is said to be silent, in seconds."""
+"""Time without a confirmed heartbeat after which etcd is logged as unreachable."""
 
 
 class HeartbeatWriter:
-    """Writes ``{"schema": 1, "seq": n, "progress": p}`` every interval.
+    """Periodically writes a daemon's heartbeat (a sequence number and its main loop's progress counter) to etcd.
 
-    Its revision is what others judge by: the lease alone lives on for seconds after its owner died. The writer's own
-    commits are remembered too, since only someone whose own writes get through may call another one dead.
+    Peers judge liveness by the key's revision, because a lease outlives a dead daemon by seconds. The revisions of
+    recent heartbeats are kept, because a daemon may declare a peer dead only while its own writes succeed.
     """
 
     def __init__(
@@ -33,7 +35,7 @@ class HeartbeatWriter:
         progress: Callable[[], int],
         on_commit: Callable[[int], None] | None = None,
     ) -> None:
-        """``on_commit`` is called with the revision of each beat that the store confirmed."""
+        """Set up the writer. ``on_commit`` is called with the revision of each heartbeat that etcd confirms."""
         if interval_ms <= 0:
             raise ValueError(f"heartbeat interval {interval_ms} ms must be positive")
         self._store = store
@@ -44,38 +46,60 @@ class HeartbeatWriter:
         self._progress = progress
         self._commits: deque[int] = deque(maxlen=_REMEMBERED)
         self.on_commit = on_commit
+        self._sent_s: float | None = None
+        """When the beat that awaits its confirmation was sent."""
         self.seq = 0
         """Number of the last beat sent."""
         self.failures = 0
         """Beats that the store did not confirm."""
-        self._heard_s = clock.now()
+        self._confirmed_s = clock.now()
         self.failure = ""
-        """What the last of them met with."""
+        """The error of the last failed beat."""
 
     @property
     def key(self) -> str:
-        """The key written."""
+        """The etcd key to which the heartbeats are written."""
         return self._key
 
     def committed_since(self, revision: int) -> int:
-        """How many of the last 64 beats the store confirmed at a revision above this one."""
+        """Return how many of this daemon's last 64 confirmed heartbeats were committed after `revision`."""
         return sum(1 for committed in self._commits if committed > revision)
 
     async def run(self) -> None:
-        """Beat for ever; cancel it to stop. A slow write delays the next beat, two are never under way at once."""
+        """Write heartbeats one at a time until cancelled. A slow write delays the next heartbeat."""
         due = self._clock.now()
         while True:
             await self.beat()
             due = max(due + self._interval_s, self._clock.now())
             await self._clock.sleep(due - self._clock.now())
 
+    async def keep_pace(self) -> None:
+        """Send extra heartbeats while etcd is slow to confirm a regular one. Runs alongside `run` until cancelled.
+
+        On a congested link a round trip is longer than the time after which others consider this daemon stale.
+        """
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await self._clock.sleep(2 * self._interval_s)
+                waiting = self._sent_s is not None and self._clock.now() - self._sent_s > self._interval_s
+                if waiting and (lease_id := self._session.lease_id):
+                    group.create_task(self._extra_beat(lease_id), name="extra heartbeat")
+
+    async def _extra_beat(self, lease_id: int) -> None:
+        with suppress(StoreError):  # the regular beats meet the same error, and handle it
+            await self._store.put(self._key, self._next_value(), lease_id)
+
+    def _next_value(self) -> bytes:
+        self.seq += 1
+        return msgspec.json.encode({"schema": SCHEMA, "seq": self.seq, "progress": self._progress()})
+
     async def notice(self, log: Callable[..., object]) -> None:
-        """Say when the store falls silent, and why, and when it is back; nothing else follows from it. For ever."""
-        self._heard_s = self._clock.now()
+        """Log when etcd stops confirming heartbeats and when it recovers. Runs until cancelled."""
+        self._confirmed_s = self._clock.now()
         silent = False
         while True:
             await self._clock.sleep(_LOOK_EVERY_S)
-            silent_s = self._clock.now() - self._heard_s
+            silent_s = self._clock.now() - self._confirmed_s
             if not silent and silent_s > _SILENT_AFTER_S:
                 log("the store does not answer", silent_s=round(silent_s, 1), reason=self.failure)
             elif silent and silent_s <= _SILENT_AFTER_S:
@@ -83,15 +107,13 @@ class HeartbeatWriter:
             silent = silent_s > _SILENT_AFTER_S
 
     async def beat(self) -> bool:
-        """Write one beat; returns whether the store confirmed it. Without a lease nothing is written."""
+        """Write one heartbeat and return whether etcd confirmed it. Without a lease nothing is written."""
         lease_id = self._session.lease_id
         if lease_id == 0:
             return False
-        self.seq += 1
-        record = {"schema": SCHEMA, "seq": self.seq, "progress": self._progress()}
-        value = msgspec.json.encode(record)
+        self._sent_s = self._clock.now()
         try:
-            revision = await self._store.put(self._key, value, lease_id)
+            revision = await self._store.put(self._key, self._next_value(), lease_id)
         except LeaseLost:
             self._session.report_lost(lease_id)
             self.failures += 1
@@ -100,8 +122,10 @@ class HeartbeatWriter:
             self.failures += 1
             self.failure = str(error)
             return False
+        finally:
+            self._sent_s = None
         self._commits.append(revision)
-        self._heard_s = self._clock.now()
+        self._confirmed_s = self._clock.now()
         if self.on_commit is not None:
             self.on_commit(revision)
         return True

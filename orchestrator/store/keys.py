@@ -1,4 +1,8 @@
-"""Every key that the program uses: one table says what each place's key looks like and which record is there."""
+"""The etcd key layout: the key pattern and record type of each `Place` (a parsed key).
+
+A state machine tracks one object, such as an address pool. The leader writes each agent's desired state, and the agent
+writes reports of its actual state. An epoch is the increasing number by which edges reject stale changes.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -7,7 +11,6 @@ from operator import attrgetter
 from typing import Any
 
 from fsm import records
-from fsm.kinds import KINDS, machine_of
 from fsm.places import (
     AgentPlace,
     CounterPlace,
@@ -24,20 +27,26 @@ from fsm.places import (
     SpecPlace,
 )
 
-POOL_KIND = KINDS["pool"].spec_kind
+POOL_KIND = "EIPPool"
 EDGE_GATEWAY_KIND = "EdgeGateway"
 NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND = "NetworkGateway", "NetworkEgressPolicy"
 DRAIN_KIND = "GatewayDrain"
 IDENTITY_KIND = "Identity"
 NOTES_KIND = "Notes"
-"""The KINDs of `spec/KIND/NAME`. The first four are those of the manifests; a drain is an operator's order, an identity
-what is remembered of an agent, and notes are what the leader has to say of all that."""
+"""The KINDs of `spec/KIND/NAME`.
+
+The first four are manifest kinds. A drain is an operator's request, an identity is an agent's remembered public key and
+address, and notes are the leader's status messages.
+"""
+
+DELETED_POOL_KIND = "DeletedPool"
+"""Tombstones are under `spec/`, where earlier versions ignore them and existing etcd roles allow them."""
 
 LONGEST_PART = 253
-"""Characters of a name in a key: as many as a DNS name has, and more than any of ours."""
+"""Maximum length of one key segment, the same as for a DNS name."""
 
 LONGEST = 6 * LONGEST_PART
-"""Characters of all that stands below the prefix: no pattern has more parts."""
+"""Maximum length of a key after the prefix. No pattern has more than six segments."""
 
 _SEQ_DIGITS = 10
 
@@ -57,6 +66,7 @@ TABLE: Mapping[type[Place], tuple[str, Mapping[str, type]]] = {
             DRAIN_KIND: records.GatewayDrain,
             IDENTITY_KIND: records.Identity,
             NOTES_KIND: records.Notes,
+            DELETED_POOL_KIND: records.DeletedPool,
         },
     ),
     MachinePlace: ("machines/TYPE/NAME", {"": records.PoolRecord}),
@@ -80,17 +90,20 @@ TABLE: Mapping[type[Place], tuple[str, Mapping[str, type]]] = {
     ),
     RequestPlace: ("requests/ID", {"": records.Request}),
 }
-"""By place: its key, in which words in capitals stand for the place's fields, and its record, by the role, kind and
-type that the place names. What is there by the role alone, or by nothing, is so for all of `fsm.kinds`."""
+"""Key pattern and record types for each place. Upper-case segments stand for the place's fields.
+
+The record type is selected by the place's role, kind and type. An entry under a bare role or under "" applies to every
+pool.
+"""
 
 
 def record_at(place: Place) -> type | None:
-    """The record that is at a place; None where there is none of `fsm.records`."""
+    """Return the `fsm.records` type stored under the parsed etcd key `place`, or None if it holds no such record."""
     _, held = TABLE[type(place)]
     role, kind, type_ = (getattr(place, field, "") for field in ("role", "kind", "type"))
     if own := held.get(" ".join(filter(None, (role, kind, type_)))):
         return own
-    known = type_ in KINDS if type_ else not kind or machine_of(kind, "") is not None
+    known = type_ == "pool" if type_ else kind in ("", POOL_KIND)
     return held.get(role) or held.get("") if known else None
 
 
@@ -106,7 +119,7 @@ class Keys:
             raise ValueError(f"store prefix {self.prefix!r} must start and end with a single '/'")
 
     def at(self, place: Place) -> str:
-        """The key of a place; `parse` makes the place of it again."""
+        """Return the full etcd key for `place`, a key in parsed form. This is the inverse of `parse`."""
         shape = _SHAPES[type(place)]
         text: str = shape.template % shape.values(place)
         if text.count("/") != shape.slashes or "//" in text or text.endswith("/"):
@@ -116,13 +129,13 @@ class Keys:
         return self.prefix + text
 
     def below(self, place: type[Place], *first: str) -> str:
-        """Prefix of the keys of all such places, or of those whose first fields are these."""
+        """Return the prefix shared by all etcd keys of the type `place` whose leading fields equal `first`."""
         if any(not name or "/" in name for name in first):
             raise ValueError(f"{first} can't be part of a store key: no name in it may be empty or hold a '/'")
         return f"{self.prefix}{'/'.join((_SHAPES[place].head, *first))}/"
 
     def parse(self, key: str) -> Place:
-        """The place that a key stands for; ValueError for one that is not ours or not known to this version."""
+        """Parse a key. Raises ValueError if it is outside the prefix or unknown to this version."""
         if not key.startswith(self.prefix):
             raise ValueError(f"key {key!r} is not below {self.prefix!r}")
         text = key[len(self.prefix) :]
@@ -135,31 +148,31 @@ class Keys:
 
     @property
     def meta(self) -> str:
-        """Store generation, schema."""
+        """The etcd key that holds the store's identifying UUID (its generation) and schema version."""
         return self.at(MetaPlace())
 
     @property
     def leader(self) -> str:
-        """The leader; carries the leader's lease."""
+        """Key of the leader record, attached to the leader's lease."""
         return self.at(LeaderPlace())
 
     @property
     def epoch_counter(self) -> str:
-        """The last epoch handed out."""
+        """The etcd key of the counter for fencing epochs, the numbers by which edges reject stale routing changes."""
         return self.at(CounterPlace())
 
     @property
     def agents_prefix(self) -> str:
-        """All registrations."""
+        """The etcd key prefix under which all agents and orchestrators register."""
         return self.below(AgentPlace)
 
     def agent(self, role: str, name: str) -> str:
-        """Registration of one agent (role edge or node) or orchestrator."""
+        """Key of an agent's or orchestrator's registration."""
         return self.at(AgentPlace(role, name))
 
     @property
     def heartbeats_prefix(self) -> str:
-        """All heartbeats."""
+        """Prefix of all heartbeats."""
         return self.below(HeartbeatPlace)
 
     def heartbeats(self, role: str) -> str:
@@ -167,82 +180,82 @@ class Keys:
         return self.below(HeartbeatPlace, role)
 
     def heartbeat(self, role: str, name: str) -> str:
-        """Heartbeat of one agent or orchestrator."""
+        """Key of an agent's or orchestrator's heartbeat."""
         return self.at(HeartbeatPlace(role, name))
 
     @property
     def specs_prefix(self) -> str:
-        """All accepted intent."""
+        """The etcd key prefix of all specs that the leader has accepted, such as those of pools and gateways."""
         return self.below(SpecPlace)
 
     def spec(self, kind: str, name: str) -> str:
-        """Accepted intent of one object."""
+        """Return the etcd key that holds the accepted spec of the resource with this kind and name."""
         return self.at(SpecPlace(kind, name))
 
     @property
     def machines_prefix(self) -> str:
-        """All machine records."""
+        """The etcd key prefix under which the current state of every state machine, such as a pool's, is stored."""
         return self.below(MachinePlace)
 
     def machine(self, type: str, name: str) -> str:
-        """Record of one machine."""
+        """Return the etcd key that holds the current state of one state machine, such as a pool's."""
         return self.at(MachinePlace(type, name))
 
     @property
     def histories_prefix(self) -> str:
-        """All transition records of all machines."""
+        """The etcd key prefix of the transition history of all state machines."""
         return self.below(HistoryPlace)
 
     def history_prefix(self, type: str, name: str) -> str:
-        """All transition records of one machine, which sort by sequence."""
+        """Prefix of one state machine's history entries, which sort by sequence number."""
         return self.below(HistoryPlace, type, name)
 
     def history(self, type: str, name: str, seq: int) -> str:
-        """One transition record."""
+        """Return the etcd key of entry `seq` in a state machine's transition history."""
         return self.at(HistoryPlace(type, name, seq))
 
     @property
     def desired_all_prefix(self) -> str:
-        """Desired state of all agents."""
+        """Prefix of all agents' desired state."""
         return self.below(DesiredPlace)
 
     def desired_prefix(self, role: str, agent: str) -> str:
-        """Prefix of one agent's orders."""
+        """Prefix of one agent's desired state."""
         return self.below(DesiredPlace, role, agent)
 
     def desired(self, role: str, agent: str, type: str, name: str) -> str:
-        """One part of an agent's orders (type pool or group)."""
+        """Key of an agent's desired state for one object, such as a pool or a group."""
         return self.at(DesiredPlace(role, agent, type, name))
 
     @property
     def observed_all_prefix(self) -> str:
-        """Observations of all agents."""
+        """The etcd key prefix under which all agents report their actual state."""
         return self.below(ObservedPlace)
 
     def observed_prefix(self, role: str, agent: str) -> str:
-        """Prefix of one agent's reports."""
+        """Return the etcd key prefix under which one agent reports its actual state."""
         return self.below(ObservedPlace, role, agent)
 
     def observed_base(self, role: str, agent: str) -> str:
-        """Key of an agent's report on everything but machines."""
+        """Return the etcd key at which an agent reports the state of its host, as opposed to that of one pool."""
         return self.at(ReportPlace(role, agent))
 
     def observed(self, role: str, agent: str, type: str, name: str) -> str:
-        """Key of an agent's report on one machine."""
+        """Return the etcd key at which an agent reports its actual state for one object, such as a pool."""
         return self.at(ObservedPlace(role, agent, type, name))
 
     @property
     def requests_prefix(self) -> str:
-        """All requests."""
+        """Prefix of all operator requests."""
         return self.below(RequestPlace)
 
     def request(self, id: str) -> str:
-        """One request, later with its answer."""
+        """Key of one operator request. The leader writes its reply to the same key."""
         return self.at(RequestPlace(id))
 
 
 class _Shape:
-    """A pattern taken apart: a word, the fields, and what stands after them."""
+    """A parsed key pattern: a fixed first segment, the variable fields, and fixed trailing segments."""
 
     def __init__(self, place: type[Place], pattern: str) -> None:
         self.head, *rest = pattern.split("/")
@@ -257,12 +270,12 @@ class _Shape:
 
 _SHAPES = {place: _Shape(place, pattern) for place, (pattern, _) in TABLE.items()}
 _FOUND = {(shape.head, shape.slashes): (place, shape) for place, shape in _SHAPES.items()}
-"""By their first word and how many follow, no two patterns are alike."""
+"""Patterns by first segment and segment count, which together are unique."""
 
 
 @lru_cache(maxsize=4096)
 def _place(text: str) -> Place | None:
-    """The place whose key has this text below the prefix, or None. Remembered: heartbeats come by all day."""
+    """Parse a key without its prefix; None if no pattern matches. Cached, because heartbeat keys recur constantly."""
     words = text.split("/")
     if not (min(map(len, words)) > 0 and max(map(len, words)) <= LONGEST_PART):
         return None

@@ -1,4 +1,4 @@
-"""One lease for one process, renewed only while the process does its work."""
+"""Maintains a daemon's etcd lease, and renews it only while the daemon's main loop makes progress."""
 
 import asyncio
 import math
@@ -12,15 +12,14 @@ _RETRY_SHARE = 0.25
 
 
 class LeaseSession:
-    """The lease that all keys of one process hang on: registration, heartbeat, leadership.
+    """Obtains and renews the etcd lease to which a daemon attaches its registration, heartbeat and leader keys.
 
-    - The time left is counted from the moment the last successful renewal was *sent*: the server's own count starts no
-      earlier, so the deadline here never lies after the server's (no synchronised clocks are needed for that).
-    - **Zombie rule**: it renews only if ``progress()`` has changed since the last renewal. A process whose loop hangs
-      must not go on claiming to be alive only because its timer still runs.
-    - ``lost`` says that the *server* no longer knows the lease. A deadline that has passed while no server could be
-      reached is doubt, not loss: etcd extends leases over its own elections, so after an outage the renewal may well
-      succeed and everything goes on. Whoever needs certainty asks `deadline`.
+    - The remaining time is counted from when the last successful renewal was sent, so the local deadline is never later
+      than etcd's, even without synchronised clocks.
+    - The lease is renewed only if the counter ``progress()`` has changed, so it expires if the main loop hangs.
+    - The ``lost`` event means that etcd no longer has the lease. Passing the deadline while etcd is unreachable does
+      not set it: etcd extends leases after its own elections, so a later renewal may succeed. Use `deadline` to check
+      that the lease is certainly valid.
     """
 
     def __init__(
@@ -32,7 +31,10 @@ class LeaseSession:
         progress: Callable[[], int],
         on_renewed: Callable[[float], None] | None = None,
     ) -> None:
-        """``ttl_ms`` is rounded up to seconds; ``on_renewed`` gets the seconds left after each grant and renewal."""
+        """Set up the session without requesting a lease yet.
+
+        ``ttl_ms`` is rounded up to seconds. ``on_renewed`` receives the seconds left after each grant and renewal.
+        """
         if not 0 < renew_every_ms * 3 <= ttl_ms:
             raise ValueError(f"renewal every {renew_every_ms} ms must be at most a third of the lease's {ttl_ms} ms")
         self._store = store
@@ -61,15 +63,15 @@ class LeaseSession:
 
     @property
     def granted_ttl_s(self) -> int:
-        """Seconds that the server granted; etcd raises short ones (2 s is the least by default)."""
+        """The lease TTL that etcd granted, in seconds. etcd raises a short TTL to its minimum (2 s by default)."""
         return self._granted_ttl_s
 
     def deadline(self, now: float) -> float:
-        """Seconds for which the lease is certainly alive; zero or less once that can't be said any more."""
+        """Return for how many seconds after `now` the lease is certainly valid; zero or less if it may have expired."""
         return self._valid_until - now
 
     async def open(self) -> int:
-        """Grant a lease, at the start or again after a loss; returns its id. Raises what `Store.grant` raises."""
+        """Obtain a new lease from etcd and return its id. Raises as `Store.grant` does."""
         sent = self._clock.now()
         progress = self._progress()
         grant = await self._store.grant(self._ttl_s)
@@ -81,15 +83,16 @@ class LeaseSession:
         return grant.lease_id
 
     async def run(self) -> None:
-        """Renew for ever; cancel it to stop. Idle while there is no lease."""
+        """Renew the lease periodically until cancelled. Does nothing while there is no lease."""
         delay_s = self._renew_every_s
         while True:
             await self._clock.sleep(delay_s)
+            due = self._clock.now() + self._renew_every_s  # a long round trip must not stretch the period
             ok = await self.renew()
-            delay_s = self._renew_every_s if ok else self._renew_every_s * _RETRY_SHARE
+            delay_s = max(due - self._clock.now(), 0.0) if ok else self._renew_every_s * _RETRY_SHARE
 
     async def renew(self) -> bool:
-        """Renew once if there was progress; returns whether the lease was renewed."""
+        """Renew the lease if the daemon's progress counter changed since the last renewal. Returns True if renewed."""
         lease_id = self._lease_id
         if lease_id == 0:
             return False
@@ -114,15 +117,16 @@ class LeaseSession:
         return True
 
     def report_lost(self, lease_id: int) -> None:
-        """Tell the session that the server refused this lease as unknown; ignored if it is not the present one."""
+        """Mark the lease as lost after etcd reported `lease_id` as unknown. The id of an earlier lease is ignored."""
         if lease_id != 0 and lease_id == self._lease_id:
             self._lease_id = 0
             self._valid_until = -math.inf
             self.lost.set()
 
     async def close(self) -> None:
-        """Revoke the lease, so that its keys go at once; if nobody answers they go when it expires, and likewise if
-        etcd refuses because a stranger hung a key on it.
+        """Revoke the lease, which deletes its keys at once.
+
+        If etcd is unreachable, or refuses because another user attached a key, the lease is left to expire.
         """
         lease_id, self._lease_id = self._lease_id, 0
         self._valid_until = -math.inf

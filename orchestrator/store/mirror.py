@@ -6,25 +6,25 @@ from collections.abc import Callable, Iterable
 from contextlib import aclosing
 
 from fsm.ports import Clock
-from orchestrator.store.beside import until_one_ends
 from orchestrator.store.port import Change, Compacted, KeyValue, Snapshot, Store, StoreChanged, Unavailable
+from orchestrator.store.tasks import until_one_ends
 
 _RETRY_S = 0.2
-"""Pause after a read that nobody answered."""
+"""Retry delay after a failed read."""
 _KEYS_A_PERIOD = 2000
-"""A copy of more keys is checked less often, so that reading it whole costs the same share of the time."""
+"""Above this many keys the audit period grows in proportion, to keep its share of CPU time constant."""
 _REST = 20
-"""Times as long as a full read took is the least pause until the next."""
+"""Minimum pause between full reads, as a multiple of the last read's duration."""
 _CATCH_UP_S = 1.0
-"""How long a watch may lag behind a full read before it counts as deaf."""
+"""How long a watch may lag behind a full read before it counts as stalled."""
 
 
 class Mirror:
-    """Keeps ``{key: KeyValue}`` for a prefix and tells one listener of every change, in order.
+    """Keeps ``{key: KeyValue}`` for a prefix and passes every change to one listener, in order.
 
-    The first full read is told as changes too, so a listener needs no second way in. When history was compacted away,
-    or when a watch went deaf (it lives but brings nothing), a full read repairs the copy: what differs is told as
-    changes, deletions included. A deletion found that way carries the revision of the read that found it.
+    The initial read is delivered as changes too. After a compaction, or when the watch stalls (stays open but delivers
+    nothing), a full read repairs the copy and the differences are delivered, deletions included. Such a deletion
+    carries the revision of the read that found it.
     """
 
     def __init__(
@@ -35,7 +35,7 @@ class Mirror:
         repair_every_s: float,
         on_changes: Callable[[tuple[Change, ...]], None] | None = None,
     ) -> None:
-        """``repair_every_s`` is the period of the full read that checks the watch."""
+        """Set up an empty mirror of `prefix`. A full read checks for missed watch events every ``repair_every_s``."""
         if repair_every_s <= 0:
             raise ValueError(f"repair period {repair_every_s} s must be positive")
         self._store = store
@@ -52,43 +52,43 @@ class Mirror:
         self.ready = asyncio.Event()
         """Set after the first full read."""
         self.repairs = 0
-        """Times that a full read found the watch deaf."""
+        """How often a full read found the watch stalled."""
         self.reloads = 0
         """Full reads that replaced the copy: the first, and one after each compaction or repair."""
 
     def age(self, now: float) -> float:
         """Seconds since the store last confirmed that the copy was current; infinite before the first read.
 
-        A quiet watch is confirmed by the server's sign of life, so some 0.5 s are normal. A member that has just lost
-        its quorum may still give that sign until it notices (about 4 s with etcd's default timers).
+        An idle watch is confirmed by progress notifications, so about 0.5 s is normal. A member that has lost quorum
+        may keep sending them until it notices (about 4 s with etcd's default timers).
         """
         return now - self._current_at
 
     def get(self, key: str) -> KeyValue | None:
-        """The key as the copy has it."""
+        """Return the cached entry for a key, or None."""
         return self._items.get(key)
 
     def items(self, prefix: str = "") -> tuple[KeyValue, ...]:
-        """All keys of the copy that start with this prefix, in order of key."""
+        """Return the mirrored entries whose key starts with `prefix`, sorted by key."""
         return tuple(kv for key, kv in sorted(self._items.items()) if key.startswith(prefix))
 
     def snapshot(self) -> dict[str, KeyValue]:
-        """The whole copy by key, as it is now: for somebody who takes his time."""
+        """Return a point-in-time copy of all entries, by key."""
         return dict(self._items)
 
     async def run(self) -> None:
-        """Mirror for ever; cancel it to stop. Raises `StoreChanged` or `Refused`; outlives everything else."""
+        """Keep the local copy in sync with etcd until cancelled. Raises `StoreChanged` or `Refused`; retries others."""
         while True:
             await self._reload()
             try:
-                await self._until_deaf()
+                await self._until_stalled()
             except Compacted:
                 continue
 
     async def _read(self) -> Snapshot:
-        """One full read, repeated until somebody answers; checks that the store is still the same."""
+        """List the prefix, retrying until etcd responds. Raises StoreChanged for a different or restored cluster."""
         while True:
-            known = self.revision  # before asking: the watch may bring newer things while the answer is on its way
+            known = self.revision  # the watch may advance while the read is in flight
             try:
                 snapshot = await self._store.list(self._prefix)
             except Unavailable:
@@ -119,8 +119,8 @@ class Mirror:
         self._apply(changes)
         self.ready.set()
 
-    async def _until_deaf(self) -> None:
-        """Follow the watch; returns when a full read shows that it brings nothing any more."""
+    async def _until_stalled(self) -> None:
+        """Apply etcd watch events to the local copy until a periodic full read shows that the watch has stalled."""
         watch, audit = self._follow(self.revision + 1), self._audit()
         await until_one_ends({f"watch {self._prefix}": watch, f"audit {self._prefix}": audit})
 
@@ -135,7 +135,7 @@ class Mirror:
         raise AssertionError(f"the watch of {self._prefix} ended without an error")
 
     async def _audit(self) -> None:
-        """Compare with a full read at each period; returns once the watch is found deaf."""
+        """Periodically compare the copy with a full read. Returns when the watch has stalled."""
         took_s = 0.0
         while True:
             period_s = self._repair_every_s * max(1.0, len(self._items) / _KEYS_A_PERIOD)
@@ -152,10 +152,10 @@ class Mirror:
                 return
 
     def _lags(self, snapshot: Snapshot) -> bool:
-        """Whether the copy lacks something that this full read had, whatever newer things it has.
+        """Return whether the local copy lacks a change in `snapshot`, a full read of etcd. Later changes are ignored.
 
-        Or has something newer than the store holds, which the read must have seen: the store was put back, and has
-        written so much since that its revision does not tell.
+        Also true if the copy has a change that the snapshot should contain but does not: the store was restored, and
+        its revision has since caught up.
         """
         for kv in snapshot.items:
             mine = self._items.get(kv.key)
@@ -179,7 +179,7 @@ class Mirror:
 
 
 def _difference(items: dict[str, KeyValue], snapshot: Snapshot) -> tuple[Change, ...]:
-    """The changes that lead from the copy to the snapshot, in order of revision, deletions first."""
+    """Return the changes that turn `items` into `snapshot`: deletions first, then writes in revision order."""
     present = {kv.key for kv in snapshot.items}
     gone: Iterable[Change] = (Change(key, None, 0, snapshot.revision, 0) for key in sorted(items) if key not in present)
     written = sorted((kv for kv in snapshot.items if items.get(kv.key) != kv), key=lambda kv: (kv.mod_revision, kv.key))

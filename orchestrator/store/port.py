@@ -1,4 +1,4 @@
-"""The store as the rest of the program may use it: values and one protocol.
+"""The `Store` protocol, with its value types and errors.
 
 The store is etcd's data model and nothing else: keys with revisions, leases, guarded transactions, watches. Keys are
 text, values are bytes. All reads are linearizable: a decision is never taken on a stale answer.
@@ -17,14 +17,14 @@ MAX_TXN_OPS = 128
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """A key as it stands at some revision."""
+    """An etcd key with its value, its create and modify revisions, and its lease."""
 
     key: str
     value: bytes
     create_revision: int
     mod_revision: int
     lease: int
-    """Id of the lease that the key dies with; 0 if it has none."""
+    """Id of the attached lease; 0 if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class CreatedAt:
-    """Holds if the key exists and was created at that revision; with revision 0, if the key is absent."""
+    """A transaction guard that requires `key` to have been created at `revision`, or to be absent if that is 0."""
 
     key: str
     revision: int
@@ -57,7 +57,7 @@ class CreatedAt:
 
 @dataclass(frozen=True, slots=True)
 class ModifiedAt:
-    """Holds if the key exists and was last changed at that revision; with revision 0, if the key is absent."""
+    """A transaction guard that requires `key` to have last changed at `revision`, or to be absent if that is 0."""
 
     key: str
     revision: int
@@ -68,7 +68,7 @@ Guard = CreatedAt | ModifiedAt
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Write a key; ``lease`` 0 detaches it from any lease."""
+    """A transaction operation that writes a key. A ``lease`` of 0 detaches the key from any lease."""
 
     key: str
     value: bytes
@@ -77,7 +77,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Delete a key; an absent one is fine."""
+    """A transaction operation that deletes a key if it exists."""
 
     key: str
 
@@ -94,7 +94,7 @@ Op = Put | Delete | DeletePrefix
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """Whether all guards held and the operations were done, and the store's revision afterwards.
+    """The outcome of an etcd transaction: whether its guards held and it was applied, and the revision afterwards.
 
     If it succeeded with at least one effective operation, ``revision`` is the ``mod_revision`` of every key it wrote.
     """
@@ -113,7 +113,7 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """Status of one member and its cluster, by its own word."""
+    """Status of one member and its cluster, as that member reports it."""
 
     endpoint: str
     version: str
@@ -130,7 +130,7 @@ class StoreError(Exception):
 
 
 class Unavailable(StoreError):
-    """No member answered in time and nothing was changed: ask again later."""
+    """Raised when no etcd member replied in time. Nothing was changed, so the request can be retried."""
 
 
 class Indeterminate(StoreError):
@@ -138,23 +138,23 @@ class Indeterminate(StoreError):
 
 
 class Refused(StoreError):
-    """The store understood the call and will not do it: missing permission, wrong password, no space left."""
+    """Raised when etcd rejects a request, for example for a missing permission, wrong password or full database."""
 
 
 class StoreChanged(StoreError):
-    """The store is not the one it was: another cluster, or a revision that went backwards.
+    """The store was replaced or restored: its cluster id changed, or its revision went backwards.
 
-    Whoever sees this must stop acting on what it knows; ``bgplb store accept`` makes the new store usable.
+    The caller must stop acting on its cached data; ``bgplb store accept`` makes the new store usable.
     """
 
 
 class Compacted(StoreError):
-    """The asked-for revision is no longer kept; list again and watch from there."""
+    """etcd has compacted away the requested revision. List the prefix again and watch from that listing's revision."""
 
     def __init__(self, revision: int) -> None:
         super().__init__(f"watch: the store has dropped history up to revision {revision}; list the prefix again")
         self.revision = revision
-        """Lowest revision that can still be watched, as far as the store told."""
+        """The lowest revision that can still be watched; 0 if etcd did not report it."""
 
 
 class LeaseLost(StoreError):
@@ -166,17 +166,17 @@ class LeaseLost(StoreError):
 
 
 class Store(Protocol):
-    """The verbs. Every call ends within the store's call time limit.
+    """Key-value, watch and lease operations. Every call ends within the store's call timeout.
 
     Reads raise `Unavailable` or `Refused`; writes raise also `Indeterminate`.
     """
 
     async def get(self, key: str) -> KeyValue | None:
-        """The key as of now, or None."""
+        """Return the key's current value and revisions, or None if it does not exist."""
         ...
 
     async def list(self, prefix: str) -> Snapshot:
-        """All keys that start with the prefix, in order of key."""
+        """Return a snapshot of all entries whose key starts with `prefix`, sorted by key."""
         ...
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
@@ -195,16 +195,16 @@ class Store(Protocol):
         ...
 
     def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
-        """Every change below the prefix from that revision on (0: from now on), in order, none twice, none left out.
+        """Yield every change under `prefix` from `start_revision` on (0 means now), in order and exactly once.
 
-        One item is one answer of the server, and a revision is never split over two items. An *empty* item says that
-        the server was heard from and has nothing new. Survives the loss of members by itself; raises `Compacted`,
-        `StoreChanged` or `Refused`. Close it (``contextlib.aclosing``) when done.
+        Each batch is one server response, and a revision is never split across batches. An empty batch means that etcd
+        responded with no changes. The watch reconnects if a member fails. Raises `Compacted`, `StoreChanged` or
+        `Refused`. Close the generator (``contextlib.aclosing``) when done.
         """
         ...
 
     async def grant(self, ttl_s: int) -> Grant:
-        """Make a lease of at least that many seconds."""
+        """Create and return a lease with a TTL of at least `ttl_s` seconds."""
         ...
 
     async def keepalive(self, lease_id: int) -> int:
@@ -215,19 +215,19 @@ class Store(Protocol):
         ...
 
     async def revoke(self, lease_id: int) -> None:
-        """End the lease and delete its keys now; one that is gone already is fine."""
+        """Revoke the lease and delete its keys at once. A lease that no longer exists is not an error."""
         ...
 
     async def time_to_live(self, lease_id: int) -> int:
-        """Whole seconds that the lease has left at the server. Raises `LeaseLost` when it is gone."""
+        """Return the lease's remaining TTL in whole seconds. Raises `LeaseLost` if it no longer exists."""
         ...
 
     async def status(self) -> Status:
-        """Status of the member in use; not a read that decisions may rest on."""
+        """Return the status of the etcd member in use. It is not linearizable, so use it only for display."""
         ...
 
     async def silent_members(self) -> tuple[str, ...]:
-        """Members that take no connection now, as they are configured. One that has lost its quorum takes some."""
+        """Return the configured endpoints that accept no connection. A member without quorum still accepts them."""
         ...
 
     async def close(self) -> None:

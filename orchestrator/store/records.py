@@ -1,4 +1,4 @@
-"""Records as the bytes that etcd keeps: JSON of the dataclasses of `fsm.records`."""
+"""JSON encoding and decoding of the dataclasses in `fsm.records`."""
 
 from collections.abc import Mapping
 from typing import Any, TypeVar
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 def _plain(value: object) -> object:
-    """A mapping that is no dict, such as a read-only view of one."""
+    """Encoder hook that converts other mappings, such as read-only views, to dicts."""
     if isinstance(value, Mapping):
         return dict(value)
     raise TypeError(f"a record cannot hold a {type(value).__name__}")
@@ -23,7 +23,7 @@ _decoders: dict[type, msgspec.json.Decoder[Any]] = {}
 
 
 class RecordError(Exception):
-    """A value in the store that is not the record it should be. `key` is where it is, `what` is wrong with it."""
+    """The stored value at `key` is not a valid record. `what` gives the reason."""
 
     def __init__(self, key: str, what: str) -> None:
         self.key = key
@@ -31,19 +31,23 @@ class RecordError(Exception):
         super().__init__(f"{key or 'record'}: {what}")
 
 
+class UnsupportedFormat(RecordError):
+    """A newer version wrote this data. It is not corrupt, so it must not be repaired, replaced or taken for absent."""
+
+
 class _Schema(msgspec.Struct):
     schema: int | str | None = None
 
 
 def encode(value: object) -> bytes:
-    """The JSON of a record."""
+    """Encode a record as JSON."""
     return _encoder.encode(value)
 
 
 def decode(data: bytes, type_: type[T], key: str = "") -> T:
-    """A record from its JSON. Fields that this version does not know are passed over.
+    """Decode a record from JSON, ignoring unknown fields.
 
-    Raises RecordError for text that is no JSON, a field of a wrong type, or a schema number of another version.
+    Raises RecordError for invalid JSON, a field of the wrong type, or an unsupported schema version.
     """
     try:
         value = _decoder(type_).decode(data)
@@ -53,14 +57,24 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
     except UnicodeDecodeError as error:
         raise RecordError(key, f"not a {type_.__name__}: the text is not UTF-8") from error
     except RecursionError:
-        raise RecordError(key, f"not a {type_.__name__}: too many brackets inside each other") from None
+        raise RecordError(key, f"not a {type_.__name__}: nested too deeply") from None
     if getattr(value, "schema", records.SCHEMA) != records.SCHEMA:
         _refuse_schema(data, key)
     return value
 
 
+def require_supported(data: bytes, key: str) -> None:
+    """Raise UnsupportedFormat if the record has a newer schema. Much cheaper than decoding; corrupt data passes."""
+    try:
+        _refuse_schema(data, key)
+    except UnsupportedFormat:
+        raise
+    except RecordError:
+        return
+
+
 def _decoder(type_: type[T]) -> msgspec.json.Decoder[T]:
-    """The decoder of a type, made once: making one costs more than it takes to decode a hundred records."""
+    """Return the cached JSON decoder for `type_`. Building one costs more than decoding a hundred records."""
     decoder = _decoders.get(type_)
     if decoder is None:
         decoder = _decoders[type_] = msgspec.json.Decoder(type_)
@@ -75,4 +89,5 @@ def _refuse_schema(data: bytes, key: str) -> None:
     if schema is not None and schema != records.SCHEMA:
         found = shown(repr(schema), 50)
         what = f"schema {found} is unknown here, this version reads schema {records.SCHEMA}; update bgplb"
-        raise RecordError(key, what)
+        newer = isinstance(schema, int) and schema > records.SCHEMA
+        raise (UnsupportedFormat if newer else RecordError)(key, what)

@@ -1,11 +1,10 @@
-"""An agent's or orchestrator's registration: put in place, kept there, and refused to a second one of the name."""
+"""Registers a daemon in etcd, keeps it registered, and detects duplicate names."""
 
 from collections.abc import Callable
 from dataclasses import replace
 
 from fsm.ports import Clock
 from fsm.records import AgentRecord
-from orchestrator.store.beside import until_one_ends
 from orchestrator.store.generation import Recollection
 from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
@@ -21,26 +20,28 @@ from orchestrator.store.port import (
     Unavailable,
 )
 from orchestrator.store.records import RecordError, decode, encode
+from orchestrator.store.tasks import until_one_ends
 
 RETRY_S = 0.2
 VERIFY_EVERY_S = 10.0
-"""How often a daemon looks whether what it has in the store is still there and still true, in seconds."""
+"""Interval at which a daemon checks that its keys are still present and unchanged."""
 RECOGNISE_EVERY_S = 1.0
-"""How often a store that is not obeyed is looked at again."""
+"""Interval at which a rejected store is checked again."""
 
 Log = Callable[..., None]
 Told = tuple[int, str]
-"""What changes while a daemon runs, and is told then: the end of its certificates, and a digest of its manifests."""
+"""The registration fields that change at run time: certificate expiry and manifest digest."""
 
 
 class NameTaken(Exception):
-    """A live agent of another installation has this name."""
+    """Another running daemon is already registered in etcd with the same role and name."""
 
 
 class Registration:
-    """agents/ROLE/NAME: this process is alive, under its lease. `describe` gives what is registered.
+    """Keeps a daemon registered in etcd, by writing the record from `describe` to a key attached to its lease.
 
-    Also with a store that is not obeyed: there it says so, and what must be known to make the store usable.
+    A daemon registers even if it rejects the store, for example after a restore. The record then gives the reason and
+    the data that `bgplb store accept` needs.
     """
 
     def __init__(
@@ -60,11 +61,11 @@ class Registration:
         self._role, self._name, self._describe, self.log = role, name, describe, log
         self.recollection = recollection or Recollection(keys, keys.agent(role, name))
         self._revision = self._lease = 0
-        """What was put in place last, and under which lease."""
-        self._told: Told = (0, "")
+        """Revision and lease of the last registration written."""
+        self._mutable_fields: Told = (0, "")
 
     async def keep(self, on_return: Callable[[], None]) -> None:
-        """After the lease is lost: a new one and the registration again, then `on_return`. For ever."""
+        """Whenever the lease is lost, register under a new one and call `on_return`. Runs until cancelled."""
         while True:
             await self._session.lost.wait()
             self.log("lease lost")
@@ -72,31 +73,35 @@ class Registration:
             on_return()
 
     async def verify(self) -> None:
-        """Look again and again whether our registration is still there, and put it back where it is not; for ever.
+        """Periodically restore our registration if it was changed or deleted. Runs until cancelled.
 
-        A lease that is renewed says nothing of its keys: somebody may have deleted this one. Raises NameTaken.
+        Lease renewals succeed even after the key is deleted, so they cannot detect this. Raises NameTaken.
         """
         while True:
             await self._clock.sleep(VERIFY_EVERY_S)
-            lease_id = self._session.lease_id
-            if lease_id == 0:
-                continue  # `keep` is at it
-            try:
-                kv = await self._store.get(self._keys.agent(self._role, self._name))
-                if kv is None or kv.mod_revision != self._revision:
-                    self.log("the registration was not as it was left; it is put back")
-                    await self._claim()
-                elif _told(self._describe()) != self._told:
-                    await self._claim()
-            except LeaseLost:
-                self._session.report_lost(lease_id)
-            except (Unavailable, Indeterminate):
-                pass  # the next look tells
+            await self.refresh()
+
+    async def refresh(self) -> None:
+        """Rewrite our registration now if it is missing, altered or out of date. Raises NameTaken."""
+        lease_id = self._session.lease_id
+        if lease_id == 0:
+            return  # `keep` is registering again
+        try:
+            kv = await self._store.get(self._keys.agent(self._role, self._name))
+            if kv is None or kv.mod_revision != self._revision:
+                self.log("registration was changed externally; restoring it")
+                await self._claim()
+            elif _mutable_fields(self._describe()) != self._mutable_fields:
+                await self._claim()
+        except LeaseLost:
+            self._session.report_lost(lease_id)
+        except (Unavailable, Indeterminate):
+            pass  # `verify` tries again
 
     async def register(self) -> None:
-        """Get a lease and register, however long the store is away. Raises NameTaken.
+        """Get a lease and register, retrying for as long as etcd is unreachable. Raises NameTaken.
 
-        What the store is, is looked at before: afterwards `recollection.refusal` says whether it is to be obeyed.
+        It first checks whether etcd was replaced or restored, and if so puts the reason in `recollection.refusal`.
         """
         silent = False
         while True:
@@ -116,7 +121,10 @@ class Registration:
             await self._clock.sleep(RETRY_S)
 
     async def _claim(self) -> bool:
-        """Put our registration in place; our own of a former life is replaced at once, a living stranger's is not."""
+        """Write this daemon's registration to etcd, replacing any from before a restart. Returns whether it did.
+
+        Raises NameTaken if another running daemon has the same role and name.
+        """
         key, record = self._keys.agent(self._role, self._name), self._describe()
         memory, refusal = self.recollection.memory, self.recollection.refusal
         record = replace(record, generation=memory.generation, refuses=refusal)
@@ -134,20 +142,21 @@ class Registration:
             if self._lease not in (0, kv.lease) and self._lease == self._session.lease_id and await self._lives(kv):
                 await self._session.close()
                 raise NameTaken(
-                    f"{self._role} {self._name}: another process of this very installation ({record.instance}) has "
+                    f"{self._role} {self._name}: another process of the same installation ({record.instance}) has "
                     "registered: where its state directory was copied to, remove the file 'instance' and the key"
                 )
         guard = CreatedAt(key, 0) if kv is None else ModifiedAt(key, kv.mod_revision)
         lease_id = self._session.lease_id
         result = await self._store.txn([guard], [Put(key, encode(record), lease_id)])
         if result.succeeded:
-            self._revision, self._lease, self._told = result.revision, lease_id, _told(record)
+            self._revision, self._lease, self._mutable_fields = result.revision, lease_id, _mutable_fields(record)
         return result.succeeded
 
     async def _registrant(self, kv: KeyValue, us: str) -> str:
-        """The installation that has registered. What can't be read is anybody's: it may be replaced once it is dead.
+        """Return the instance UUID of the daemon that wrote the etcd registration `kv`.
 
-        Raises RecordError until then.
+        A corrupt registration raises RecordError while its lease is alive. After that, this daemon's own UUID (`us`) is
+        returned, so that the caller replaces it.
         """
         try:
             return decode(kv.value, AgentRecord, kv.key).instance
@@ -157,7 +166,7 @@ class Registration:
             return us
 
     async def _lives(self, kv: KeyValue) -> bool:
-        """Whether a registration hangs on a lease that lives: one that nothing renews says nothing of anybody."""
+        """Whether the key is attached to a live lease."""
         if kv.lease == 0:
             return False
         try:
@@ -167,19 +176,22 @@ class Registration:
         return True
 
     def guard(self) -> tuple[Guard, ...]:
-        """Holds while the registration is the one that was last put in place."""
+        """Return etcd transaction guards that fail if this daemon's registration key changed since it last wrote it."""
         return (ModifiedAt(self._keys.agent(self._role, self._name), self._revision),)
 
 
-def _told(record: AgentRecord) -> Told:
+def _mutable_fields(record: AgentRecord) -> Told:
     return record.certificate_ends_ms, record.manifests
 
 
 async def until_obeyed(registration: Registration, session: LeaseSession, store: Store, clock: Clock, log: Log) -> None:
-    """Until the store is one to obey: nothing is read of it, and nothing said there but that we refuse, and why."""
+    """Wait until this daemon stops rejecting the etcd store, for example after `bgplb store accept`.
+
+    Meanwhile the daemon maintains only its registration, which gives the reason for the rejection.
+    """
     recollection = registration.recollection
-    log("the store is not obeyed", reason=recollection.refusal)
-    await session.close()  # whatever was said under it before
+    log("store rejected", reason=recollection.refusal)
+    await session.close()  # deletes the keys written under the old lease
     await registration.register()
     await until_one_ends(
         {
@@ -188,7 +200,7 @@ async def until_obeyed(registration: Registration, session: LeaseSession, store:
             "recognition": _until_recognised(recollection, store, clock),
         }
     )
-    log("the store is obeyed again", generation=recollection.memory.generation)
+    log("store accepted", generation=recollection.memory.generation)
 
 
 async def _until_recognised(recollection: Recollection, store: Store, clock: Clock) -> None:
@@ -197,4 +209,4 @@ async def _until_recognised(recollection: Recollection, store: Store, clock: Clo
         try:
             await recollection.recognise(store)
         except Unavailable:
-            continue  # while it is away it is no other one either
+            continue  # an unreachable store stays rejected

@@ -1,7 +1,9 @@
-"""Where everything meets: the only place that makes clocks, stores, kernels and BIRDs and hands them to the parts.
+"""Composition root: creates the real clocks, stores, kernel interfaces and BIRD clients and injects them.
 
-Each function runs one daemon, or a clean-up, to its end and returns the exit code.
+Each function runs one daemon or cleanup to completion and returns the exit code.
 """
+
+from pathlib import Path
 
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
@@ -12,31 +14,31 @@ def run_orchestrator(config: OrchestratorConfig) -> int:
     """Run an orchestrator until SIGTERM."""
     from orchestrator.daemon.hardening import ORCHESTRATOR
     from orchestrator.daemon.process import run
-    from orchestrator.wiring.decide import main
+    from orchestrator.wiring.orchestrator import main
 
     return run(main(config), ORCHESTRATOR)
 
 
 def run_edge_agent(config: EdgeAgentConfig) -> int:
-    """Run an edge agent until SIGTERM; everything stays in place."""
+    """Run an edge agent until SIGTERM. Routes and tunnels stay installed after it exits."""
     from orchestrator.daemon.hardening import EDGE
     from orchestrator.daemon.process import run
-    from orchestrator.wiring.act import edge_main
+    from orchestrator.wiring.agents import edge_main
 
     return run(edge_main(config), EDGE)
 
 
-def run_node_agent(config: NodeAgentConfig) -> int:
-    """Run a node agent until SIGTERM; it hands its pools over first."""
+def run_node_agent(config: NodeAgentConfig, config_file: Path | None = None) -> int:
+    """Run a node agent until SIGTERM. With `shutdown: drain` its pools move to other gateways before it exits."""
     from orchestrator.daemon.hardening import NODE
     from orchestrator.daemon.process import run
-    from orchestrator.wiring.act import node_main
+    from orchestrator.wiring.agents import node_main
 
-    return run(node_main(config), NODE)
+    return run(node_main(config, config_file), NODE)
 
 
 def cleanup_edge(config: EdgeAgentConfig) -> int:
-    """Remove what an edge agent has made."""
+    """Remove everything an edge agent created on this host."""
     from orchestrator.daemon.hardening import EDGE
     from orchestrator.daemon.process import run
     from orchestrator.wiring.cleanup import edge
@@ -45,7 +47,7 @@ def cleanup_edge(config: EdgeAgentConfig) -> int:
 
 
 def cleanup_node(config: NodeAgentConfig) -> int:
-    """Remove what a node agent has made."""
+    """Remove everything a node agent created on this host."""
     from orchestrator.daemon.hardening import NODE
     from orchestrator.daemon.process import run
     from orchestrator.wiring.cleanup import node

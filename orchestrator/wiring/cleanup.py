@@ -1,41 +1,51 @@
-"""Removing from a machine all that an agent has made there, and nothing else."""
+"""Removes everything an agent created on a host, and nothing else."""
 
 import os
+from contextlib import suppress
 
 import structlog
 
 from dataplane.diff import diff
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState
+from dataplane.nft.handshakes import REMOVAL, Handshakes
 from dataplane.nft.silence import speak
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
-from orchestrator.agents import egress_state
+from dataplane.rtnetlink.proxies import ensure_proxies
+from orchestrator.agents.node import egress_state
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Agent
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.network_lock import take_network
 from orchestrator.daemon.process import DONE, new_id
-from orchestrator.wiring.act import session_sync, state_files, sysctls
+from orchestrator.daemon.state_file import StateFileError, load
+from orchestrator.wiring.agents import EGRESS_STATE, session_sync, state_files, sysctls
 
 
 async def edge(config: EdgeAgentConfig) -> int:
-    """Tunnels, steering routes, nft table, sysctls and files of an edge."""
+    """Remove an edge's tunnels, routes, nftables tables and files, and restore its sysctls."""
     return await _clean(config, {TABLE_MAIN, config.tables.main}, None)
 
 
 async def node(config: NodeAgentConfig) -> int:
-    """Tunnels, answers, responder, nft table, sysctls, files and sharing of a gateway or a compute node."""
+    """Remove a node's tunnels, routes, probe responder, nftables tables and files; restore sysctls; stop conntrack
+    sync.
+    """
     tables = {TABLE_MAIN, *config.tables.of_gateway, *(egress_state.tables(config.egress) if config.egress else ())}
+    with suppress(StateFileError):  # tables of attachments that were removed while the agent was down
+        tables.update(
+            load(config.state_dir / EGRESS_STATE, egress_state.EgressState, egress_state.EgressState()).tables
+        )
     code = await _clean(config, tables, ProbeNamespace())
     await session_sync(config).ensure(None)
     return code
 
 
 async def _clean(config: Agent, tables: set[int], responder: ProbeNamespace | None) -> int:
-    """Raises InstanceError while an agent runs here: it would make everything anew, or lose what is its own."""
+    """Remove the agent's kernel state and files. Raises InstanceError if an agent is still running on this host."""
     log = structlog.get_logger()
     instance, network = Instance(config.state_dir, new_id), take_network()
     kernel = LinuxKernel(Netlink(), Nft(), sysctls(config))
@@ -47,7 +57,9 @@ async def _clean(config: Agent, tables: set[int], responder: ProbeNamespace | No
         if responder is not None:
             await responder.remove(kernel.netlink)
         await kernel.nft.ensure(None)
+        ensure_proxies(set())
         await speak()
+        await Handshakes().apply(REMOVAL)
         for name, value in kernel.sysctls.restore().items():
             log.info("restored", sysctl=name, value=value)
         for path in (config.bird.config_file, config.bird.announce_file, *state_files(config)):

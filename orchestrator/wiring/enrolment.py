@@ -1,4 +1,4 @@
-"""The two sides of a node's identity, put together: the enroller, and what asks on each node."""
+"""Assembles both sides of certificate enrolment in Kubernetes: the signer, and the client on each node."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -7,25 +7,28 @@ from pathlib import Path
 from orchestrator.config.cli import CliConfig
 from orchestrator.daemon.clock import BootClock, wall_ms
 from orchestrator.daemon.process import DONE, first_end, until_signalled
+from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.client import Api
 from orchestrator.kube.enroller import Enroller
 from orchestrator.kube.enrolment import Enrolment
 from orchestrator.kube.identity import Authority
 from orchestrator.store import auth
+from orchestrator.store.connect import read_login
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.keys import Keys
-from orchestrator.store.opening import read_login
 from orchestrator.store.secret_files import read_secret
 
 
 def today() -> datetime:
-    """The time of day."""
+    """Return the current time in UTC."""
     return datetime.fromtimestamp(wall_ms() / 1000, UTC)
 
 
-async def enroller(config: CliConfig, authority: Path, namespace: str, kubeconfig: Path | None) -> int:
-    """Serve nodes until SIGTERM. `authority`: the key of the certificate that `etcd.ca` names."""
-    etcd, clock, api = config.etcd, BootClock(), Api(kubeconfig)
+async def enroller(
+    config: CliConfig, authority: Path, namespace: str, kubeconfig: Path | None, group: str = GROUP
+) -> int:
+    """Sign node certificate requests until SIGTERM. `authority` is the private key file of the CA in `etcd.ca`."""
+    etcd, clock, api = config.etcd, BootClock(), Api(kubeconfig, group)
     assert etcd.ca is not None
 
     async def admit(node: str) -> None:
@@ -37,17 +40,17 @@ async def enroller(config: CliConfig, authority: Path, namespace: str, kubeconfi
         finally:
             await access.close()
 
-    made = Enroller(api, clock, Authority(etcd.ca.read_bytes(), read_secret(authority)), admit, today, namespace)
-    return await _until_told(api, asyncio.create_task(made.run()))
+    signer = Enroller(api, clock, Authority(etcd.ca.read_bytes(), read_secret(authority)), admit, today, namespace)
+    return await _run_until_signal(api, asyncio.create_task(signer.run()))
 
 
-async def enrol(node: str, folder: Path, kubeconfig: Path | None) -> int:
-    """Keep this node's certificate in `folder` until SIGTERM."""
-    api = Api(kubeconfig)
-    return await _until_told(api, asyncio.create_task(Enrolment(api, BootClock(), node, folder, today).run()))
+async def enrol(node: str, folder: Path, kubeconfig: Path | None, group: str = GROUP) -> int:
+    """Obtain and renew this node's certificate in `folder` until SIGTERM."""
+    api = Api(kubeconfig, group)
+    return await _run_until_signal(api, asyncio.create_task(Enrolment(api, BootClock(), node, folder, today).run()))
 
 
-async def _until_told(api: Api, task: "asyncio.Task[None]") -> int:
+async def _run_until_signal(api: Api, task: "asyncio.Task[None]") -> int:
     try:
         await first_end(task, asyncio.create_task(until_signalled().wait()))
     finally:

@@ -1,14 +1,14 @@
-"""From running agents to the values that their metrics are made of."""
+"""Connects running agents to their Prometheus collectors."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar
 
 from prometheus_client.core import Metric
 
-from dataplane.conntrack.order import Status
+from dataplane.conntrack.control import Status
 from dataplane.host.traffic import Traffic, traffic
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
-from orchestrator.agents.edge import PoolSteering
+from orchestrator.agents.edge.controller import PoolSteering
 from orchestrator.agents.metrics import (
     IN_A_PIECE,
     EdgeSource,
@@ -19,8 +19,8 @@ from orchestrator.agents.metrics import (
     edge_metrics,
     node_metrics,
 )
-from orchestrator.agents.node import PoolAnswers
-from orchestrator.agents.shell import Shell
+from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.runtime import Shell
 from orchestrator.config.egress import TenantNetwork
 from orchestrator.store.records import decode
 
@@ -28,43 +28,46 @@ T = TypeVar("T")
 
 
 def edge_metrics_of(steering: PoolSteering, counts: Mapping[str, int]) -> Callable[[], Iterable[Metric]]:
-    """The metrics of a running edge. `counts`: how often it logged what."""
+    """Return the metrics callback of an edge agent. `counts` maps each log event to how often it occurred."""
     agent = steering.shell
     return lambda: edge_metrics(
-        EdgeSource(_link(agent), steering.readings(), _last(agent, EdgeReport), _pools(agent, EdgePoolReport), counts)
+        EdgeSource(
+            _link(agent), steering.readings(), _last_report(agent, EdgeReport), _pools(agent, EdgePoolReport), counts
+        )
     )
 
 
 def gateway_metrics_of(
     answers: PoolAnswers, sharing: Callable[[], Status | None], tenants: Iterable[TenantNetwork]
 ) -> Callable[[], Iterable[Metric]]:
-    """The metrics of a running gateway or compute node."""
-    agent, networks = answers.shell, {t.interface: (t.vpc, t.name) for t in tenants}
+    """Return the metrics callback of a gateway or compute node."""
+    agent = answers.shell
 
     def metrics() -> Iterable[Metric]:
+        networks = {t.interface: (t.vpc, t.name) for t in tenants}  # attachments change at run time
         counts: dict[Labels, Traffic] = {networks[name]: counted for name, counted in traffic(networks).items()}
-        report, pools = _last(agent, NodeReport), _pools(agent, NodePoolReport)
+        report, pools = _last_report(agent, NodeReport), _pools(agent, NodePoolReport)
         return node_metrics(NodeSource(_link(agent), report, pools, answers.readings(), sharing(), counts))
 
     return metrics
 
 
 def _link(agent: Shell) -> LinkSource:
-    link, lacking = agent.link, agent.lacking()
-    problems = len(lacking.split("; ")) if lacking else 0
+    link, impairments = agent.link, agent.lacking()
+    problems = len(impairments.split("; ")) if impairments else 0
     if link is None:
         return LinkSource(problems=problems)
     return LinkSource(link.silent_s(), bool(link.refusal), link.gate.gaps, problems)
 
 
-def _last(agent: Shell, type_: type[T]) -> T | None:
+def _last_report(agent: Shell, type_: type[T]) -> T | None:
     key = agent.keys.observed_base(agent.role, agent.name)
     data = agent.link.reports.last(key) if agent.link is not None else None
     return None if data is None else decode(data, type_, key)
 
 
 def _pools(agent: Shell, type_: type[T]) -> Iterator[Piece[T]]:
-    """Some pools at a time, each read when its turn comes; a piece without any if there is none."""
+    """Decode pool reports lazily, in batches. Yields one empty batch if there are no pools."""
     prefix = f"{agent.keys.observed_prefix(agent.role, agent.name)}pool/"
     found = sorted(agent.link.reports.below(prefix).items()) if agent.link is not None else []
     for start in range(0, max(len(found), 1), IN_A_PIECE):

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -13,14 +13,11 @@ from dataplane.probe.window import WindowWord
 from dataplane.rtnetlink.events import RouteChange
 from fsm.ports import Clock
 from fsm.records import AgentBase, EdgePool, EdgePoolReport, EdgeReport
-from orchestrator.agents import edge as edge_module
-from orchestrator.agents import newcomers
-from orchestrator.agents import watch as watch_module
-from orchestrator.agents.edge import PoolSteering
-from orchestrator.agents.edge_state import EdgeState
-from orchestrator.agents.journal import EdgeJournal
-from orchestrator.agents.link import AgentLink
-from orchestrator.agents.shell import Shell
+from orchestrator.agents.edge import controller as edge_module
+from orchestrator.agents.edge import health, tcp_probe
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.journal import EdgeJournal
+from orchestrator.agents.edge.state import EdgeState
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from tests.agents.fakes import (
     KEYS,
@@ -28,20 +25,14 @@ from tests.agents.fakes import (
     PARKING,
     WEB,
     Event,
-    FakeApplier,
-    FakeLink,
     FakeMonitor,
-    FakeRemovals,
-    RealClock,
-    RecordingWireGuard,
     base,
     change,
     eventually,
-    key_file,
     key_of,
-    linux,
     order,
 )
+from tests.agents.world import AgentWorld
 
 BASE_KEY = KEYS.desired("edge", "edge-1", "group", "group")
 
@@ -80,7 +71,7 @@ class FakeProber:
 
     def evaluate(self) -> ProbeState:
         if self.destination in self.silent:
-            return ProbeState(WindowWord("failing", 6, 0, False, self.answered_s, 0.001), "failing", 0)
+            return ProbeState(WindowWord("failing", 6, 0, False, self.answered_s - 0.3, 0.001), "failing", 0)
         self.answered_s = self.clock.now()
         return ProbeState(WindowWord("passing", 0, 60, True, self.answered_s, 0.001), "passing", 0)
 
@@ -122,31 +113,14 @@ class FakeConnectProbe:
         self.made.remove(self)
 
 
-class EdgeWorld:
+class EdgeWorld(AgentWorld[PoolSteering]):
     """The machine, its disk, and the agents that run on it one after the other."""
 
     def __init__(self, tmp_path: Path, taken_ports: tuple[int, ...] = ()) -> None:
-        self.path = tmp_path
-        self.done: list[Event] = []
-        self.kernel = linux(self.done)
-        self.wireguard = RecordingWireGuard(self.kernel.kernel, self.done, taken_ports)
-        self.applier, self.monitor, self.link = FakeApplier(self.done), FakeMonitor(), FakeLink()
-        self.removals = FakeRemovals()
-        self.said: list[tuple[str, dict[str, Any]]] = []
-        self.config = EdgeAgentConfig.model_validate(
-            {
-                "name": "edge-1",
-                "etcd": {"endpoints": ["http://127.0.0.1:1"]},
-                "state_dir": str(tmp_path),
-                "run_dir": str(tmp_path),
-                "wireguard": {"private_key_file": str(key_file(tmp_path))},
-            }
-        )
-        self.revision = 100
+        super().__init__(tmp_path, taken_ports)
+        self.monitor = FakeMonitor()
+        self.config = EdgeAgentConfig.model_validate(self._settings("edge-1"))
         FakeProber.silent, FakeConnectProbe.barred = set(), set()
-        self.make_link: Callable[[PoolSteering], AgentLink] | None = None
-        """Gives a link with a store of its own, in place of one that only records."""
-        self.agent: PoolSteering
 
     def _load(self) -> EdgeState:
         self.journal = EdgeJournal(self.path / "edge.json")
@@ -161,37 +135,20 @@ class EdgeWorld:
         """An agent from its disk, until the block ends: then it is killed."""
         patch = pytest.MonkeyPatch()
         patch.setattr(edge_module, "RouteEvents", FakeEvents)
-        patch.setattr(watch_module, "Prober", FakeProber)
-        patch.setattr(newcomers, "ConnectProbe", FakeConnectProbe)
-        shell = Shell(
-            role="edge",
-            name="edge-1",
-            instance="i-1",
-            keys=KEYS,
-            clock=RealClock(),
-            kernel=self.kernel,  # type: ignore[arg-type]
-            applier=self.applier,  # type: ignore[arg-type]
-            removals=self.removals,
-            log=lambda event, **fields: self.said.append((event, fields)),
-        )
+        patch.setattr(health, "Prober", FakeProber)
+        patch.setattr(tcp_probe, "ConnectProbe", FakeConnectProbe)
         self.agent = PoolSteering(
-            shell,
+            self._shell("edge", self.config.name),
             config=self.config,
             wireguard=self.wireguard,
             monitor=self.monitor,  # type: ignore[arg-type]
             state=self._load(),
             save=self._save,
         )
-        shell.duties = (self.agent,)
-        if link:
-            self.agent.shell.link = self.make_link(self.agent) if self.make_link else self.link  # type: ignore[assignment]
-        task = asyncio.create_task(self.agent.shell.run())
         try:
-            yield self.agent
+            async with self._run_agent(link):
+                yield self.agent
         finally:
-            task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
             patch.undo()
 
     def session(self, gateway: str, up: bool) -> None:

@@ -87,7 +87,9 @@ class FakeLinux:
 
     def __init__(self, done: list[Event]) -> None:
         self.done = done
-        names = [f"net.ipv4.conf.{d}.rp_filter" for d in ("bgplb-g0", "bgplb-g1", "bgplb-e0", "bgplb-e1", "all")]
+        names = [
+            f"net.ipv4.conf.{d}.rp_filter" for d in ("bgplb-g0", "bgplb-g1", "bgplb-e0", "bgplb-e1", "bgplb-p0", "all")
+        ]
         self.kernel = FakeKernel(KernelState(sysctls={"net.ipv4.ip_forward": "0", **dict.fromkeys(names, "0")}))
         self.netlink, self.nft, self.sysctls = self, self, self
         self.before_write: Callable[[], Awaitable[None]] | None = None

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from fsm.records import AgentRecord, EdgeReport
-from orchestrator.agents.link import AgentLink
+from orchestrator.agents.store_session import AgentLink
 from orchestrator.store.generation import Recollection
 from orchestrator.store.heartbeat import HeartbeatWriter
 from orchestrator.store.lease import LeaseSession

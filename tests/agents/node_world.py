@@ -1,8 +1,7 @@
 """A node agent with everything around it in memory."""
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -10,27 +9,19 @@ from typing import Any
 from dataplane.model import Address, Link
 from dataplane.probe.responder import ProbeNamespace
 from fsm.records import AgentBase, NodePool, NodePoolReport, NodeReport, Precondition
-from orchestrator.agents.link import AgentLink
-from orchestrator.agents.node import PoolAnswers
-from orchestrator.agents.node_state import NodeState
-from orchestrator.agents.shell import Shell
+from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.state_file import load, save
 from tests.agents.fakes import (
     KEYS,
     Event,
-    FakeApplier,
-    FakeLink,
-    FakeRemovals,
     Netlink,
-    RealClock,
-    RecordingWireGuard,
     base,
     change,
     eventually,
-    key_file,
-    linux,
 )
+from tests.agents.world import AgentWorld
 
 BASE_KEY = KEYS.desired("node", "gw-a", "group", "group")
 
@@ -78,36 +69,19 @@ class FakeResponder(ProbeNamespace):
         pass
 
 
-class NodeWorld:
+class NodeWorld(AgentWorld[PoolAnswers]):
     """The machine, its disk, its BIRD, and the agents that run on it one after the other."""
 
     def __init__(self, tmp_path: Path, **settings: Any) -> None:
-        self.path = tmp_path
-        self.done: list[Event] = []
-        self.kernel = linux(self.done)
+        super().__init__(tmp_path)
         self.kernel.add(links=[Link("lan0", "veth", 1500)], addresses=[Address("lan0", "10.10.0.11/24")])
         for name in ("all", "lan0"):
             for what in ("rp_filter", "src_valid_mark"):
                 self.sysctl(f"net.ipv4.conf.{name}.{what}", "0")
-        self.wireguard = RecordingWireGuard(self.kernel.kernel, self.done)
-        self.applier, self.reach, self.link = FakeApplier(self.done), FakeReach(), FakeLink()
-        self.removals = FakeRemovals()
-        self.said: list[tuple[str, dict[str, Any]]] = []
+        self.reach = FakeReach()
         self.config = NodeAgentConfig.model_validate(
-            {
-                "name": "gw-a",
-                "etcd": {"endpoints": ["http://127.0.0.1:1"]},
-                "state_dir": str(tmp_path),
-                "run_dir": str(tmp_path),
-                "wireguard": {"private_key_file": str(key_file(tmp_path))},
-                "lan": {"address": "10.10.0.11"},
-                **settings,
-            }
+            {**self._settings("gw-a"), "lan": {"address": "10.10.0.11"}, **settings}
         )
-        self.revision = 100
-        self.make_link: Callable[[PoolAnswers], AgentLink] | None = None
-        """Gives a link with a store of its own, in place of one that only records."""
-        self.agent: PoolAnswers
 
     def sysctl(self, name: str, value: str) -> None:
         state = self.kernel.state
@@ -120,19 +94,8 @@ class NodeWorld:
     @asynccontextmanager
     async def running(self, link: bool = True) -> AsyncIterator[PoolAnswers]:
         """An agent from its disk, until the block ends: then it is killed."""
-        shell = Shell(
-            role="node",
-            name=self.config.name,
-            instance="i-1",
-            keys=KEYS,
-            clock=RealClock(),
-            kernel=self.kernel,  # type: ignore[arg-type]
-            applier=self.applier,  # type: ignore[arg-type]
-            removals=self.removals,
-            log=lambda event, **fields: self.said.append((event, fields)),
-        )
         self.agent = PoolAnswers(
-            shell,
+            self._shell("node", self.config.name),
             config=self.config,
             wireguard=self.wireguard,
             reach=self.reach,  # type: ignore[arg-type]
@@ -140,16 +103,8 @@ class NodeWorld:
             state=load(self.path / "node.json", NodeState, NodeState()),
             save=self._save,
         )
-        shell.duties = (self.agent,)
-        if link:
-            self.agent.shell.link = self.make_link(self.agent) if self.make_link else self.link  # type: ignore[assignment]
-        task = asyncio.create_task(self.agent.shell.run())
-        try:
+        async with self._run_agent(link):
             yield self.agent
-        finally:
-            task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
 
     def tell(self, *pools: tuple[str, NodePool | None], base: AgentBase | None = None) -> None:
         """What the mirror brings in one go."""

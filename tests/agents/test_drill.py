@@ -8,7 +8,7 @@ import pytest
 
 from fsm.places import DesiredPlace
 from fsm.records import Silence
-from orchestrator.agents.drill import Drill
+from orchestrator.agents.node.drill import Drill
 from tests.agents.fakes import KEYS, change
 from tests.agents.node_world import NodeWorld, gateway
 

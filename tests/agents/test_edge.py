@@ -13,8 +13,8 @@ from dataplane.diff import AddRoute, DeleteLink, DeleteRoute, ReplaceRoute
 from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.model import TABLE_MAIN, Link, Route
 from dataplane.wireguard.port import PeerUpdate
-from orchestrator.agents import edge as edge_module
-from orchestrator.agents.edge_state import EdgeState
+from orchestrator.agents.edge import controller as edge_module
+from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError
 from tests.agents.edge_world import EdgeWorld, command, serving
 from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, base, eventually, key_of, order
@@ -198,7 +198,7 @@ async def test_another_hands_changes_are_put_right_and_foreign_things_left_alone
 
 async def test_a_foreign_route_in_the_pools_place_is_never_replaced(world: EdgeWorld) -> None:
     foreign = Route(MAIL[0], TABLE_MAIN, "bgplb-g0", protocol=4)
-    async with serving(world):
+    async with serving(world) as agent:
         world.kernel.add(routes=[foreign])
         world.tell(("mail", command("gw-b", 2, MAIL)))
         await eventually(lambda: (r := world.report("mail")) is not None and r.error, "an error is reported")
@@ -206,9 +206,14 @@ async def test_a_foreign_route_in_the_pools_place_is_never_replaced(world: EdgeW
         report = world.report("mail")
         assert report is not None
         assert not report.installed
-        assert "somebody else" in report.error or "exists" in report.error
+        assert "another program" in report.error or "exists" in report.error
         world.tell(("web", command("gw-b", 3)))
         await world.confirmed(command("gw-b", 3))
+        probe = Route("10.78.0.1/32", TABLE_MAIN, "bgplb-g0")
+        await world.kernel.kernel.apply([DeleteRoute(probe)])
+        await agent.shell.look()
+        assert {probe, foreign} <= world.kernel.state.routes, "one pool's conflict holds up no other repair"
+        assert MAIL[0] in agent.shell.lacking()
 
 
 async def test_what_is_taken_from_a_pool_leaves_also_when_the_kernel_failed_meanwhile(world: EdgeWorld) -> None:
@@ -356,7 +361,7 @@ async def test_an_interface_of_our_name_that_is_not_ours(world: EdgeWorld) -> No
     stranger = Link("bgplb-g1", "dummy", 1500, "somebody's")
     world.kernel.add(links=[stranger])
     async with serving(world):
-        await eventually(lambda: any("not ours" in p for p in world.seen().problems), "the problem is told")
+        await eventually(lambda: any("not managed by bgplb" in p for p in world.seen().problems), "the problem is told")
         assert stranger in world.kernel.state.links
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 

@@ -15,9 +15,9 @@ from dataplane.model import TABLE_MAIN, Route
 from dataplane.rtnetlink.events import RouteChange
 from fsm.fence import Accepted
 from fsm.records import EdgePool, EdgePoolReport, Plan
-from orchestrator.agents import edge_state as project
-from orchestrator.agents.edge import PoolSteering
-from orchestrator.agents.edge_pool import PoolAtEdge
+from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.pool import PoolAtEdge
 from tests.agents.edge_world import EdgeWorld, command
 from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, base, eventually, key_of
 
@@ -294,14 +294,14 @@ async def test_what_is_asked_of_kernel_and_bird_is_worked_out_once(
 ) -> None:
     async with carrying(world, FEW) as agent:
         worked: list[int] = []
-        real = project.kernel_state
-        monkeypatch.setattr(project, "bird_config", lambda *_arguments: pytest.fail("the base is as it was"))
+        real = edge_state.kernel_state
+        monkeypatch.setattr(edge_state, "bird_config", lambda *_arguments: pytest.fail("the base is as it was"))
 
         def counted(*arguments: Any) -> Any:
             worked.append(len(arguments[2]))
             return real(*arguments)
 
-        monkeypatch.setattr(project, "kernel_state", counted)
+        monkeypatch.setattr(edge_state, "kernel_state", counted)
         for _ in range(3):
             await agent.shell.look()
         assert worked == []

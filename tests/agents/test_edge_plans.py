@@ -15,11 +15,11 @@ from dataplane.errors import KernelRefused
 from fsm.fence import Accepted
 from fsm.records import EdgePool, GatewayWitness, Plan
 from fsm.types import PROBE_UNFIT_AFTER
-from orchestrator.agents import edge as edge_module
-from orchestrator.agents.edge import PoolSteering
-from orchestrator.agents.edge_state import EdgeState
-from orchestrator.agents.plans import carried_out, choice, due_plans
-from orchestrator.agents.watch import as_told
+from orchestrator.agents.edge import controller as edge_module
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.health import as_told
+from orchestrator.agents.edge.plans import carried_out, choice, due_plans
+from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError
 from tests.agents.edge_world import EdgeWorld, command
 from tests.agents.fakes import KEYS, MAIL, WEB, base, eventually, key_of
@@ -207,7 +207,7 @@ def target_too(world: EdgeWorld) -> None:
 
 def bird_is_silent(world: EdgeWorld) -> None:
     world.monitor.silent = BirdUnreachable(Path("/run/bird.ctl"), "no such file")
-    world.agent.sessions._silent()
+    world.agent.sessions._mark_bird_unreachable()
     die(world)
 
 
@@ -371,7 +371,7 @@ async def test_a_plan_that_can_t_be_carried_out_is_not_told_as_done(world: EdgeW
         die(world)
         await eventually(lambda: (r := world.report()) is not None and r.error, "the error")
         assert "plan carried out" not in [event for event, _ in world.said]
-        assert world.agent.moves._unanswered == set(), "nothing to wait for an answer to"
+        assert world.agent.moves._in_outage == set(), "nothing to wait for an answer to"
 
 
 async def test_it_tells_what_it_saw_when_it_acted_and_later_how_long_nothing_answered(world: EdgeWorld) -> None:
@@ -384,7 +384,7 @@ async def test_it_tells_what_it_saw_when_it_acted_and_later_how_long_nothing_ans
         await eventually(lambda: (r := world.report()) is not None and r.outage_estimate_ms, "the outage's length")
         (plan,) = (fields for event, fields in world.said if event == "plan carried out")
         assert plan["evidence"] == {"session": "down", "probe": "failing"}
-        (outage,) = (fields for event, fields in world.said if event == "answers again after an outage")
+        (outage,) = (fields for event, fields in world.said if event == "pool reachable again")
         assert 20 <= outage["outage_estimate_ms"] < 60_000
     world.link.told.clear()
     async with world.running():

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.conntrack.order import Status
+from dataplane.conntrack.control import Status
 from dataplane.model import KernelState, Link
 from dataplane.nft.rules import parts_of
-from dataplane.probe.reach import Reach
+from dataplane.probe.lan import Reach
 from fsm.places import DesiredPlace
 from fsm.records import GatewayEgress, WayOut
-from orchestrator.agents import preconditions
-from orchestrator.agents.egress import TenantEgress
-from orchestrator.agents.egress_state import EgressState, Outside, crowded, kernel_state, narrow, sound
+from orchestrator.agents.node import preconditions
+from orchestrator.agents.node.egress import TenantEgress
+from orchestrator.agents.node.egress_state import EgressState, Outside, crowded, kernel_state, narrow, sound
 from orchestrator.config.egress import Egress, TenantNetwork
 from tests.agents.fakes import KEYS, change
 from tests.agents.node_world import NodeWorld, gateway
@@ -85,7 +85,7 @@ def test_what_a_lying_node_calls_its_segment_costs_only_its_own_tenants(sid: str
 
 def test_a_fabric_that_is_too_narrow_is_told_with_the_size_it_needs() -> None:
     fabric = KernelState(links=frozenset({Link("eth1", "veth", 1400)}))
-    assert "1400 bytes, and egress.mtu says 1500" in preconditions.fabric_mtu(fabric, "eth1", 1500, True).detail
+    assert "MTU 1400, but egress.mtu is 1500" in preconditions.fabric_mtu(fabric, "eth1", 1500, True).detail
     assert preconditions.fabric_mtu(fabric, "eth1", 1400, True).ok
     assert "not to packets of 1400 bytes" in preconditions.fabric_mtu(fabric, "eth1", 1400, False).detail
 

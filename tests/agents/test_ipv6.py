@@ -12,9 +12,11 @@ from dataplane.probe.prober import ProbeState
 from dataplane.probe.window import WindowWord, Word
 from fsm.records import AgentBase, Plan
 from fsm.types import Probe, Session
-from orchestrator.agents import node_state, preconditions, shell
-from orchestrator.agents.edge_state import own_prefixes, probe_source_ipv6
-from orchestrator.agents.watch import GRACE_MISSES, worst
+from orchestrator.agents import runtime
+from orchestrator.agents.edge.health import GRACE_MISSES, worst
+from orchestrator.agents.edge.state import own_prefixes, probe_source_ipv6
+from orchestrator.agents.node import preconditions
+from orchestrator.agents.node import state as node_state
 from tests.agents.edge_world import EdgeWorld, FakeProber, command
 from tests.agents.fakes import base, eventually, key_of
 from tests.agents.node_world import NodeWorld, node_pool
@@ -41,7 +43,7 @@ def gateway(tmp_path: Path) -> NodeWorld:
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Checks come often."""
-    monkeypatch.setattr(shell, "BEAT_S", 0.025)
+    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
 
 
 def edge_base() -> AgentBase:

@@ -8,9 +8,9 @@ import pytest
 
 from fsm.fence import FenceState, accept_all, execute_all, forget
 from fsm.records import EdgePool, Plan
-from orchestrator.agents import journal as journal_module
-from orchestrator.agents.edge_state import EdgeState
-from orchestrator.agents.journal import EdgeJournal, applied, difference
+from orchestrator.agents.edge import journal as journal_module
+from orchestrator.agents.edge.journal import EdgeJournal, applied, difference
+from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError, save, write
 from tests.agents.fakes import WEB, base
 

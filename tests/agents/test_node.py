@@ -15,10 +15,10 @@ from dataplane.diff import AddAddress, DeleteLink, DeleteRoute, DeleteRule
 from dataplane.errors import DataplaneError
 from dataplane.model import Link
 from fsm.records import AgentBase
-from orchestrator.agents import node as node_module
-from orchestrator.agents import node_state as project
-from orchestrator.agents import shell
-from orchestrator.agents.node_state import NodeState
+from orchestrator.agents import runtime
+from orchestrator.agents.node import controller as node_module
+from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node.state import NodeState
 from orchestrator.daemon.state_file import StateFileError
 from tests.agents.fakes import base, change, eventually, key_of
 from tests.agents.node_world import BASE_KEY, NodeWorld, gateway, node_pool
@@ -34,7 +34,7 @@ def world(tmp_path: Path) -> NodeWorld:
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Checks come often."""
-    monkeypatch.setattr(shell, "BEAT_S", 0.025)
+    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
     monkeypatch.setattr(node_module, "RETRY_S", 0.02)
 
 
@@ -192,7 +192,7 @@ async def test_a_base_that_is_gone_from_the_store_tears_nothing_down(world: Node
         assert any(link.name == "bgplb-e0" for link in world.kernel.state.links)
         assert world.kernel.ruleset is not None
         assert world.since(mark) == []
-        assert "no longer told of a group; the tunnels stay as they are" in [event for event, _ in world.said]
+        assert "last group config deleted; keeping the tunnels" in [event for event, _ in world.said]
 
 
 async def test_forwarding_that_is_switched_off_is_repaired(world: NodeWorld) -> None:
@@ -318,13 +318,13 @@ async def test_what_a_state_asks_of_the_kernel_is_worked_out_once(
 ) -> None:
     async with gateway(world):
         worked: list[str] = []
-        real = project.kernel_state
+        real = node_state.kernel_state
 
         def counted(*arguments: Any) -> Any:
             worked.append("state")
             return real(*arguments)
 
-        monkeypatch.setattr(project, "kernel_state", counted)
+        monkeypatch.setattr(node_state, "kernel_state", counted)
         await checked(world, 4)
         assert worked == []
         world.tell(("mail", node_pool(False, 2, ("192.0.2.64/26",))))
@@ -342,7 +342,7 @@ async def test_an_interface_of_our_name_that_is_not_ours(world: NodeWorld) -> No
         report = world.seen()
         assert report is not None
         assert "bgplb-e0" in report.problems[0]
-        assert "not ours" in report.problems[0]
+        assert "not managed by bgplb" in report.problems[0]
         assert not report.ready
         assert stranger in world.kernel.state.links
         assert not [op for _, op in world.since(0, "kernel") if isinstance(op, AddAddress)]
@@ -420,3 +420,23 @@ async def test_a_record_that_can_not_be_read_is_reported_until_it_can(world: Nod
         assert world.announced() == {"web"}
         world.tell(base=base("node", "gw-a", ("192.0.2.0/26",)))
         await eventually(lambda: (r := world.seen()) is not None and not r.problems, "mended")
+
+
+async def test_the_config_key_of_store_format_1_applies_until_there_is_one_per_group(world: NodeWorld) -> None:
+    config = base("node", "gw-a", ("192.0.2.0/26",))
+    legacy = change(BASE_KEY.partition("group/")[0] + "base", replace(config, mtu=1333), 300)
+    async with world.running() as agent:
+        steps = (legacy, change(BASE_KEY, config, 301), legacy, replace(legacy, value=None))
+        for step, mtu in zip(steps, (1333, config.mtu, config.mtu, config.mtu), strict=True):
+            agent.shell.on_desired((step,))
+            assert (agent.state.base.mtu, agent.state.base.tunnels) == (mtu, config.tunnels)
+            assert legacy.key not in agent.shell.problems
+
+
+async def test_an_unknown_key_is_a_problem_only_until_it_is_deleted(world: NodeWorld) -> None:
+    unknown = change(f"{BASE_KEY}/more", AgentBase(), 300)
+    async with world.running() as agent:
+        agent.shell.on_desired((unknown,))
+        assert unknown.key in agent.shell.problems
+        agent.shell.on_desired((replace(unknown, value=None),))
+        assert unknown.key not in agent.shell.problems

@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 
-from orchestrator.agents import edge_state, revive, shell
-from orchestrator.agents import node as node_module
-from orchestrator.agents.node_state import with_room
+from orchestrator.agents import runtime
+from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.node import controller as node_module
+from orchestrator.agents.node import tunnel_reset
+from orchestrator.agents.node.state import with_room
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from tests.agents.fakes import EDGES, base, eventually, key_of
 from tests.agents.node_world import NodeWorld, node_pool
@@ -24,9 +26,9 @@ DEVICES = {"bgplb-e0": key_of("edge-1"), "bgplb-e1": key_of("edge-2")}
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeWorld:
-    monkeypatch.setattr(shell, "BEAT_S", 0.025)
+    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
     monkeypatch.setattr(node_module, "REVIVE_EVERY_S", 0.02)
-    monkeypatch.setattr(revive, "SILENT_S", 0.1)
+    monkeypatch.setattr(tunnel_reset, "SILENT_S", 0.1)
     return NodeWorld(tmp_path)
 
 
@@ -131,7 +133,9 @@ async def test_answers_without_a_connection_take_the_first_edge_that_is_heard(wo
 
 async def test_with_no_edge_heard_the_first_has_them(world: NodeWorld) -> None:
     async with two_edges(world):
-        await eventually(lambda: ("edges heard", {"silent": ["edge-1", "edge-2"], "of": 2}) in world.said, "all silent")
+        await eventually(
+            lambda: ("silent edges changed", {"silent": ["edge-1", "edge-2"], "of": 2}) in world.said, "all silent"
+        )
         await asyncio.sleep(0.1)
         assert (10078, WEB[0], None, 10077) in rules(world)
 
@@ -153,7 +157,7 @@ async def test_more_edges_than_marks_make_it_unready_and_say_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The agent lives, the edges that fit are served."""
-    monkeypatch.setattr(shell, "BEAT_S", 0.025)
+    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
     narrow = NodeWorld(tmp_path, marks={"mask": 0xF000_0000})
     told = base("node", "gw-a", WEB, edges=EDGES)
     crowded = replace(told, tunnels=(told.tunnels[0], replace(told.tunnels[1], edge_index=15)))

@@ -45,7 +45,7 @@ async def test_where_reports_may_not_be_read_the_agent_goes_on_without(net: Net)
     await net.clock.advance(1.0)
     assert net.observed() == EdgeReport("i-1")
     assert [said for said in linked.said if "bootstrap-auth" in said] == [
-        "reports can't be looked for; 'bgplb etcd bootstrap-auth' allows it"
+        "reports cannot be verified; 'bgplb etcd bootstrap-auth' allows it"
     ]
 
 
@@ -58,7 +58,7 @@ async def test_of_two_copies_of_one_installation_one_ends_and_says_why(net: Net)
     await net.clock.advance(12.0)
     with pytest.raises(ExceptionGroup) as ended:
         await first.task
-    assert ended.group_contains(NameTaken, match="this very installation")
+    assert ended.group_contains(NameTaken, match="the same installation")
     assert not second.task.done()
     assert net.server.items[AGENT].lease == second.session.lease_id
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from fsm.records import Plan
-from orchestrator.agents import kept, reconciler
-from orchestrator.agents.edge import PoolSteering
-from orchestrator.agents.kept import Kept
+from orchestrator.agents import persistence, reconciler
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.persistence import Kept
 from orchestrator.agents.problems import Problems
 from tests.agents.edge_world import EdgeWorld, command, serving
 from tests.agents.fakes import MAIL, WEB, base, eventually
@@ -39,7 +39,7 @@ class Disk:
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
-    monkeypatch.setattr(kept, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(persistence, "PATIENCE_S", 0.2)
     monkeypatch.setattr(reconciler, "PATIENCE_S", 0.05)
     made = Disk()
     monkeypatch.setattr(os, "fsync", made.fsync)
@@ -150,7 +150,7 @@ async def test_a_disk_that_never_answers_is_named_and_holds_nothing_up(world: Ed
     async with armed(world) as agent:
         disk.free.clear()
         agent.kept.soon(replace(agent.state, endpoints={"gw-a": "203.0.113.9:4242"}))
-        await eventually(lambda: any("disk: it has not answered" in p for p in world.seen().problems), "the problem")
+        await eventually(lambda: any("disk: a write has not" in p for p in world.seen().problems), "the problem")
         disk.free.set()
         await eventually(lambda: not world.seen().problems, "no problem", 10.0)
 

@@ -8,8 +8,8 @@ import pytest
 
 from fsm.fence import Accepted, FenceState
 from fsm.records import EdgePool, Plan
-from orchestrator.agents.edge_state import EdgeState, released, told
-from orchestrator.agents.node_state import NodeState
+from orchestrator.agents.edge.state import EdgeState, released, told
+from orchestrator.agents.node.state import NodeState
 from orchestrator.daemon.instance import Instance, InstanceError
 from orchestrator.daemon.state_file import StateFileError, load, save
 from tests.agents.fakes import WEB, base
@@ -36,7 +36,7 @@ def test_without_a_file_it_is_the_default(tmp_path: Path) -> None:
     assert load(tmp_path / "none.json", EdgeState, EdgeState("x")) == EdgeState("x")
 
 
-@pytest.mark.parametrize("damage", [b"", b"{half", b'{"schema": 99}', b"\xff\xfe", b'{"parking_key": 7}'])
+@pytest.mark.parametrize("damage", [b"", b"{half", b'{"schema": "x"}', b"\xff\xfe", b'{"parking_key": 7}'])
 def test_a_damaged_file_is_named_with_the_way_out(tmp_path: Path, damage: bytes) -> None:
     path = tmp_path / "edge.json"
     path.write_bytes(damage)

@@ -16,11 +16,11 @@ from dataplane.rtnetlink.netlink import Netlink
 from fsm.desired import MAX_EDGES, tunnel_addresses
 from fsm.records import Tunnel
 from fsm.types import PROFILES
-from orchestrator.agents import permit as permit_module
-from orchestrator.agents import shell
-from orchestrator.agents.node import PoolAnswers
-from orchestrator.agents.node_state import lasting_address
-from orchestrator.agents.permit import LATE_S, LEAST_TTL_MS, MARGIN_S, Permit
+from orchestrator.agents import runtime
+from orchestrator.agents.node import self_fencing
+from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.node.self_fencing import LATE_S, LEAST_TTL_MS, MARGIN_S, Permit
+from orchestrator.agents.node.state import lasting_address
 from orchestrator.agents.problems import Problems
 from orchestrator.config.sections import Lease
 from tests.agents.fakes import base, eventually, group
@@ -35,8 +35,8 @@ LONG = {"ttl_ms": 7000, "renew_every_ms": 2000}
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shell, "BEAT_S", 0.025)
-    monkeypatch.setattr(permit_module, "LEND_EVERY_S", LEND_EVERY_S)
+    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
+    monkeypatch.setattr(self_fencing, "LEND_EVERY_S", LEND_EVERY_S)
 
 
 @pytest.fixture
@@ -118,7 +118,7 @@ async def test_a_session_that_bird_gave_up_as_its_address_came_is_enabled_again(
         withdrawing(world)
         world.applier.given_up = {"edge-1"}
         await eventually(lambda: not world.applier.given_up, "enabled")
-        said = "sessions that BIRD had given up are enabled again"
+        said = "re-enabled sessions that BIRD had disabled"
         await eventually(lambda: said in [event for event, _ in world.said], "and told of")
 
 
@@ -232,10 +232,10 @@ async def test_one_address_that_is_refused_keeps_no_other_from_being_lent_and_is
     kernel.lend = lend  # type: ignore[method-assign]
     permit = kernel.permit()
     await permit.look(many, many)
-    assert set(kernel.until_s) == many - {first} and "permit" in kernel.problems
+    assert set(kernel.until_s) == many - {first} and "self-fencing" in kernel.problems
     kernel.until_s.clear()
     await permit.look(many, frozenset())
-    assert set(kernel.until_s) == many - {first} and "permit" in kernel.problems
+    assert set(kernel.until_s) == many - {first} and "self-fencing" in kernel.problems
     kernel.until_s.clear()
     refused.clear()
     await permit.look(many, frozenset())

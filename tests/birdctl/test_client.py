@@ -50,7 +50,9 @@ async def server(path: Path, *answers: bytes, greeting: bytes = GREETING) -> Asy
 
 
 async def test_an_absent_socket_names_the_path_and_what_to_do(socket_path: Path) -> None:
-    with pytest.raises(BirdUnreachable, match=r"bird\.ctl is unreachable: .*see whether its service runs") as caught:
+    with pytest.raises(
+        BirdUnreachable, match=r"bird\.ctl is unreachable: .*check that its service is running"
+    ) as caught:
         await BirdClient(socket_path).command("show status")
     assert caught.value.path == socket_path
     assert not caught.value.sent
@@ -96,7 +98,7 @@ async def test_silence_instead_of_a_greeting_is_a_timeout_and_nothing_was_sent(s
 async def test_half_a_reply_and_then_silence_is_indeterminate(socket_path: Path) -> None:
     async with server(socket_path, b"0011-a: ena"):
         client = BirdClient(socket_path, timeout_s=1.0)
-        with pytest.raises(BirdTimeout, match="read back") as caught:
+        with pytest.raises(BirdTimeout, match="may have been executed") as caught:
             await client.command('enable "a"')
     assert caught.value.sent
 

@@ -9,7 +9,7 @@ from birdctl.client import BirdClient
 from birdctl.commands import Bird
 from birdctl.errors import BirdFileUnwritable
 from birdctl.render import Announcements
-from dataplane.host.wholefile import write_for_bird
+from dataplane.host.atomic_file import write_for_bird
 from orchestrator.daemon.clock import BootClock
 
 

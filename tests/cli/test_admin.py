@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from orchestrator.daemon.admin import MAX_REQUEST_BYTES, AdminServer, history_asked
-from orchestrator.daemon.asking import AdminError, CommandRefused, ask
+from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
 
 
 async def dump(request: Mapping[str, Any]) -> object:

@@ -63,9 +63,9 @@ REFUSED = [
     (KEYS.observed("edge", "edge-1", "pool", "web"), {"owner": "gw\x1b[2J"}, "owner: must be one line"),
     (KEYS.observed("edge", "edge-1", "pool", "web"), {"carried_out": (Plan("gw-a", 2**63, 1),)}, "epoch: must be from"),
     (KEYS.observed_base("node", "gw-a"), {"lan_answering": ("224.0.0.1",)}, "not the address of a machine"),
-    (KEYS.agent("node", "gw-a"), {"public_key": "A" * 44}, "no public key"),
+    (KEYS.agent("node", "gw-a"), {"public_key": "A" * 44}, "not a public key"),
     (KEYS.request("5e1f"), {"at_ms": 2**62}, "at_ms: must be from 0"),
-    (KEYS.request("5e1f"), {"id": "other"}, "its id is 'other', and by its key '5e1f'"),
+    (KEYS.request("5e1f"), {"id": "other"}, "its id is 'other', but its key says '5e1f'"),
 ]
 
 
@@ -73,7 +73,7 @@ REFUSED = [
 def test_what_breaks_a_rule_is_left_out_and_named(key: str, change: dict[str, Any], why: str) -> None:
     with pytest.raises(RecordError) as caught:
         admit(KEYS.parse(key), key, encode(dataclasses.replace(HONEST[key], **change)))
-    assert str(caught.value).startswith(f"{key}: left out: ") and why in str(caught.value)
+    assert str(caught.value).startswith(f"{key}: rejected: ") and why in str(caught.value)
 
 
 def test_text_for_people_is_shortened_and_loses_what_would_move_a_cursor() -> None:

@@ -12,15 +12,25 @@ from typing import Any
 import pytest
 import yaml
 
-from fsm.records import EgressPolicySpec, HistoryEntry, NetworkGatewaySpec, PoolSpec, Reservation, TenantPlace
+from fsm.records import (
+    Condition,
+    EgressPolicySpec,
+    HistoryEntry,
+    NetworkGatewaySpec,
+    PoolRecord,
+    PoolSpec,
+    Reservation,
+    TenantPlace,
+)
 from orchestrator.daemon.admin import AdminServer, Command, history_asked
-from orchestrator.daemon.asking import CommandRefused
+from orchestrator.daemon.admin_client import CommandRefused
 from orchestrator.kube.in_use import AddressesInUse
 from orchestrator.kube.occupancy import occupancy
 from orchestrator.status import view
 from orchestrator.store.port import Unavailable
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import KEYS, NOON_MS, POOL, Stage
+from tests.cli.test_verdict import confirmed_policy
 from tests.config.texts import EDGE_GATEWAY, NODE_AGENT, ORCHESTRATOR
 from tests.config.texts import POOL as POOL_TEXT
 
@@ -100,9 +110,9 @@ def test_a_put_without_an_answer_is_read_back(bgplb: Run, on_stage: Stage, fate:
 
 
 UNKNOWN = [
-    (["pool", "drain", "nope"], "bgplb: there is no pool 'nope'; there is external-ip-pool-1\n"),
-    (["pool", "move", POOL, "--to", "gw-z"], "bgplb: there is no gateway 'gw-z'; there is gw-a, gw-b\n"),
-    (["gateway", "drain", "edge-1"], "bgplb: there is no gateway 'edge-1'; there is gw-a, gw-b\n"),
+    (["pool", "drain", "nope"], "bgplb: there is no pool 'nope'; known pools: external-ip-pool-1\n"),
+    (["pool", "move", POOL, "--to", "gw-z"], "bgplb: there is no gateway 'gw-z'; known gateways: gw-a, gw-b\n"),
+    (["gateway", "drain", "edge-1"], "bgplb: there is no gateway 'edge-1'; known gateways: gw-a, gw-b\n"),
 ]
 
 
@@ -152,8 +162,8 @@ def test_the_configuration_may_come_from_the_environment(
 
 def test_status_for_people_and_for_programs(bgplb: Run) -> None:
     shown = bgplb("status").stdout
-    assert "orch-1 leads" in shown
-    assert "0 s ago, out ~151 ms" in shown
+    assert "leader orch-1" in shown
+    assert "0 s ago, outage ~151 ms" in shown
     for word in (POOL, "ActiveHealthy", "gw-a", "gw-b"):
         assert word in shown
     assert "192.0.2.0/26" not in shown
@@ -187,7 +197,7 @@ def test_a_record_of_a_later_version_is_named_and_the_rest_is_shown(bgplb: Run, 
 
 
 def test_ways_out_and_policies_stand_below_the_pools(bgplb: Run, on_stage: Stage) -> None:
-    assert "WAY OUT" not in bgplb("fsm", "dump").stdout
+    assert "NETWORKGATEWAY" not in bgplb("fsm", "dump").stdout
     way = NetworkGatewaySpec("internet", POOL, "2001:db8:50a1::/48", ("100.64.0.0/18",))
     on_stage.put(KEYS.spec("NetworkGateway", way.name), way)
     policy = EgressPolicySpec("team.web", "vpc-1", "lan", way.name, {"node-1": TenantPlace(0, "2001:db8::1")})
@@ -195,9 +205,37 @@ def test_ways_out_and_policies_stand_below_the_pools(bgplb: Run, on_stage: Stage
     for words in (["fsm", "dump"], ["egress", "status"]):
         rows = [line.split() for line in bgplb(*words).stdout.splitlines()]
         assert ["internet", "192.0.2.0", "ActiveHealthy", "gw-a", "gw-b", "1"] in rows
-        assert ["team/web", "vpc-1", "lan", "internet", "node-1"] in rows
+        assert ["team/web", "vpc-1", "lan", "internet", "node-1", "NodeSilent"] in rows
     found = json.loads(bgplb("fsm", "dump", POOL, "-o", "json").stdout)
     assert [policy["inner"] for policy in found["policies"]] == [{"node-1": ["100.64.0.1"]}]
+
+
+def test_a_policy_shows_an_outage_of_its_held_pool(bgplb: Run, on_stage: Stage) -> None:
+    confirmed_policy(on_stage)
+    unfit = Condition("OwnerUnfit", "Held", "gw-a is dead")
+    held = PoolRecord(POOL, "Held", "gw-a", held_from="ActiveHealthy", conditions=(unfit,))
+    on_stage.put(KEYS.machine("pool", POOL), held)
+    last = bgplb("history", "--policy", "team/web").stdout.splitlines()[-1]
+    assert " ".join(last.split()) == "- Stranded NoOwner internet gw-a is dead"
+    assert "0 of 1 policies active" in bgplb("status").stdout
+
+
+def test_a_policy_in_every_format_and_its_history(bgplb: Run, on_stage: Stage) -> None:
+    confirmed_policy(on_stage)
+    expected = {
+        "table": "RouteConfirmed",
+        "wide": "100.64.0.1",
+        "json": '"state": "ActiveHealthy"',
+        "yaml": "state: ActiveHealthy",
+        "mermaid": "class ActiveHealthy here",
+        "dot": "digraph egress_policy {",
+    }
+    for output, text in expected.items():
+        assert text in bgplb("fsm", "dump", "team/web", "--history", "20", "-o", output).stdout
+    history = bgplb("history", "--policy", "team/web").stdout
+    assert history.index("RouteConfirmed") < history.index("PeerUpdated")
+    assert "there is no policy 'team/none'" in bgplb("fsm", "dump", "team/none").stderr
+    assert "| `Orphaned` |" in bgplb("fsm", "table", "--kind", "egress-policy").stdout
 
 
 def test_dump_in_every_format(bgplb: Run) -> None:
@@ -215,9 +253,11 @@ def test_the_newest_move_says_why_it_was_and_how_long_nothing_answered(bgplb: Ru
     shown = bgplb("fsm", "dump", "--history", "1").stdout.splitlines()
     begin = shown.index("pool/external-ip-pool-1, times in UTC")
     cause = "session down, probe failing, seen by edge-1 (executed by the edge)"
-    assert shown[begin + 1] == f"2030-03-17 17:46:40  gw-b -> gw-a, out for about 151 ms: {cause}"
+    assert shown[begin + 1] == f"2030-03-17 17:46:40  gw-b -> gw-a, outage about 151 ms: {cause}"
     assert shown[begin + 2] == "  17:46:40.000  FailureDetected     PlanExecuted      detect 120.0 ms"
-    assert shown[-1] == "  17:46:40.000  ActiveHealthy       OutageMeasured    answers again; outage estimate 151.4 ms"
+    assert (
+        shown[-1] == "  17:46:40.000  ActiveHealthy       OutageMeasured    traffic resumed; outage estimate 151.4 ms"
+    )
     assert "PlanOutdated" in bgplb("fsm", "dump", "--history", "1", "-o", "wide").stdout
 
 
@@ -226,7 +266,7 @@ def test_the_history_tells_every_order_and_its_reason(bgplb: Run, on_stage: Stag
     on_stage.leader.answer, on_stage.leader.accepted = "gw-b is not ready", False
     assert bgplb("pool", "drain", POOL, "--to", "gw-b", "--reason", "new kernel").exit_code == 6
     assert bgplb("fsm", "dump", "--history", "5").stdout.splitlines()[-3:] == [
-        "orders, times in UTC",
+        "requests, times in UTC",
         "2030-03-17 17:46:40  gateway-undrain gw-b by operator: disks are in",
         f"2030-03-17 17:46:40  drain {POOL} to gw-b by operator: new kernel -> refused: gw-b is not ready",
     ]
@@ -292,7 +332,7 @@ def test_an_agent_without_root_is_code_8(bgplb: Run, on_stage: Stage, words: lis
 def test_a_daemon_without_a_good_file_is_code_3(bgplb: Run, on_stage: Stage, role: str, rule: str) -> None:
     result = bgplb(role)
     assert result.exit_code == 3
-    assert f"'bgplb config example {role}' prints one to begin with" in result.stderr
+    assert f"'bgplb config example {role}' prints a template" in result.stderr
     (on_stage.folder / f"{role}.yaml").write_text("name: A\n")
     result = bgplb(role)
     assert result.exit_code == 3
@@ -439,7 +479,7 @@ def test_who_has_which_address_of_a_pool(bgplb: Run, on_stage: Stage) -> None:
             "192.0.2.1    shops/web  -",
             "192.0.2.2    -          shops/mail",
             "2001:db8::1  shops/web  -",
-            "Given to nobody: 192.0.2.0",
+            "Excluded: 192.0.2.0",
         ]
         told = json.loads(bgplb("pool", "addresses", "web", "-o", "json").stdout)
         assert [each["services"] for each in told["addresses"]] == [["shops/web"], [], ["shops/web"]]

@@ -20,9 +20,9 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.clock import BootClock
-from orchestrator.doctor import daemons, files, machine
+from orchestrator.doctor import daemons, files, host
 from orchestrator.doctor.finding import Finding, Word
-from orchestrator.store import opening
+from orchestrator.store import connect
 from orchestrator.store.certificates import Authority
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import Stage
@@ -63,8 +63,8 @@ etcd:
 def test_a_certificate_that_ends_soon_has_ended_or_has_not_begun(edge: EdgeAgentConfig) -> None:
     told = {days: next(files.check_login("edge-agent", edge, now_ms() + days * DAY_MS)) for days in (-3, 0, 3)}
     assert {days: finding.word for days, finding in told.items()} == {-3: Word.FAIL, 0: Word.WARN, 3: Word.FAIL}
-    assert "begins on" in told[-3].text
-    assert "ended on" in told[3].text
+    assert "is not valid until" in told[-3].text
+    assert "expired on" in told[3].text
     assert "issue a new one" in told[3].cure
 
 
@@ -80,7 +80,7 @@ def test_a_certificate_for_somebody_else(edge: EdgeAgentConfig) -> None:
     [
         (lambda folder: (folder / "etcd.key").chmod(0o644), "others may read", "chmod 600"),
         (lambda folder: (folder / "etcd.key").unlink(), "No such file", "put it there"),
-        (lambda folder: (folder / "etcd.key").write_text("nonsense"), "no private key in PEM", "write it anew"),
+        (lambda folder: (folder / "etcd.key").write_text("nonsense"), "no private key in PEM", "recreate the file"),
     ],
 )
 def test_a_key_that_can_not_be_used(edge: EdgeAgentConfig, spoil: Callable[[Path], None], text: str, cure: str) -> None:
@@ -103,7 +103,7 @@ def test_a_key_of_the_orchestrators_own_user(
         folder.chmod(0o755)
     os.chown(edge.etcd.key or "", somebody.pw_uid, 0)
     assert "neither to us nor to root" in next(files.check_login("orchestrator", edge, now_ms())).text
-    monkeypatch.setattr(opening, "UNIT_USER", somebody.pw_name)
+    monkeypatch.setattr(connect, "UNIT_USER", somebody.pw_name)
     assert "belongs" not in " ".join(found.text for found in files.check_login("orchestrator", edge, now_ms()))
     assert "neither to us nor to root" in next(files.check_login("edge-agent", edge, now_ms())).text
 
@@ -118,21 +118,21 @@ def test_a_state_that_a_boot_forgets(tmp_path: Path, edge: EdgeAgentConfig) -> N
     memory = Path("/dev/shm")
     if not memory.is_dir():
         pytest.skip("no /dev/shm here")
-    (found,) = machine.check_disk(edge.model_copy(update={"state_dir": memory / "bgplb-not-there"}))
+    (found,) = host.check_disk(edge.model_copy(update={"state_dir": memory / "bgplb-not-there"}))
     assert found.word is Word.FAIL
     assert "is in memory" in found.text
 
 
 async def test_a_gateway_without_its_address() -> None:
     given = {"name": "gw-a", "lan": {"address": "192.0.2.77"}, "etcd": {"endpoints": ["http://127.0.0.1:1"]}}
-    address, targets, _ = await machine.check_gateway(NodeAgentConfig.model_validate(given))
+    address, targets, _ = await host.check_gateway(NodeAgentConfig.model_validate(given))
     assert (address.word, address.text) == (Word.FAIL, "no interface has 192.0.2.77")
     assert targets.word is Word.WARN
 
 
 async def test_daemons_that_are_not_there(edge: EdgeAgentConfig) -> None:
     (waits,) = await daemons.check_bird(edge)
-    assert (waits.word, "nothing to do yet" in waits.text) == (Word.SKIPPED, True)
+    assert (waits.word, "not configured yet" in waits.text) == (Word.SKIPPED, True)
     edge.bird.config_file.parent.mkdir(parents=True)
     edge.bird.config_file.touch()
     (bird,), (agent,) = await daemons.check_bird(edge), await daemons.check_daemon("edge-agent", edge)
@@ -152,15 +152,15 @@ async def test_a_daemon_that_answers_in_another_form_is_to_be_started_anew(edge:
     finally:
         await server.close()
     assert told.word is Word.WARN
-    assert "another version runs" in told.text
+    assert "another version is running" in told.text
     assert "systemctl restart bgplb-edge-agent" in told.cure
 
 
 def test_every_precondition_has_its_cure() -> None:
     """By the sources: a new precondition is not forgotten here."""
     folder = Path(daemons.__file__).parents[1] / "agents"
-    text = (folder / "node.py").read_text() + (folder / "preconditions.py").read_text()
-    named = set(re.findall(r'(?:Precondition|in_place)\(\s*"([a-z-]+)"', text)) | {TUNNEL_KNOWN}
+    text = "".join(path.read_text() for path in folder.rglob("*.py"))
+    named = set(re.findall(r'(?:Precondition|in_place)\(\s*"([a-z0-9-]+)"', text)) | {TUNNEL_KNOWN}
     assert len(named) > 10
     assert named == set(daemons.CURES)
 
@@ -196,7 +196,7 @@ def test_a_machine_without_any_file(on_stage: Stage, bgplb: Run) -> None:
     (on_stage.folder / "cli.yaml").unlink()
     done = bgplb("doctor")
     assert done.exit_code == 1
-    assert "has no file of bgplb" in done.stdout
+    assert "has no bgplb configuration" in done.stdout
     assert "bgplb config example cli" in done.stdout
 
 

@@ -8,8 +8,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fsm.records import AgentRecord
-from orchestrator.doctor.others import check_others
+from fsm.records import AgentRecord, EdgeReport, PathFault
+from orchestrator.doctor.members import check_others
 from orchestrator.store.records import decode
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import KEYS, NOON_MS, Stage
@@ -42,10 +42,18 @@ def test_each_daemon_is_told_with_its_version_and_certificate(on_stage: Stage, b
     say(on_stage, "edge", "edge-1", certificate_ends_ms=days(-2))
     found = told(bgplb)
     ends = {left: f"{datetime.fromtimestamp(days(left) / 1000, UTC):%Y-%m-%d}" for left in (400, 6, -2)}
-    assert found["node gw-a"] == ("ok", f"version 0.1.0, certificate until {ends[400]}")
-    assert found["node gw-b"] == ("warn", f"its certificate ends in 6 days, on {ends[6]}")
+    assert found["node gw-a"] == ("ok", f"version 0.1.0, certificate valid until {ends[400]}")
+    assert found["node gw-b"] == ("warn", f"its certificate expires in 6 days, on {ends[6]}")
     assert found["edge edge-1"][0] == "FAIL"
-    assert f"ended on {ends[-2]}" in found["edge edge-1"][1]
+    assert f"expired on {ends[-2]}" in found["edge edge-1"][1]
+
+
+def test_a_path_fault_of_another_host_is_shown_once_with_its_fix(on_stage: Stage, bgplb: Run) -> None:
+    key, fault = KEYS.observed_base("edge", "edge-1"), PathFault("dropped", "chain x drops", certain=False, fix="ufw y")
+    on_stage.put(key, replace(decode(on_stage.server.items[key].value, EdgeReport, key), faults=(fault,)))
+    findings = json.loads(bgplb("doctor", "--all", "-o", "json").stdout)["findings"]
+    found = [(one["part"], one["word"], one["cure"]) for one in findings if fault.detail in one["text"]]
+    assert found == [("edge edge-1", "FAIL", "ufw y")]
 
 
 def test_an_upgrade_that_is_not_finished(on_stage: Stage, bgplb: Run) -> None:
@@ -57,9 +65,9 @@ def test_an_upgrade_that_is_not_finished(on_stage: Stage, bgplb: Run) -> None:
 @pytest.mark.parametrize(
     ("digests", "word", "text"),
     [
-        (("aa", "aa", "aa"), "ok", "the same at 3 of 3 orchestrators"),
-        (("aa", "aa", "bb"), "FAIL", "orch-3 has other manifests than orch-1: they take effect once it leads"),
-        (("aa", "bb", "bb"), "FAIL", "orch-2, orch-3 has other manifests than orch-1"),
+        (("aa", "aa", "aa"), "ok", "identical on 3 of 3 orchestrators"),
+        (("aa", "aa", "bb"), "FAIL", "orch-3 has different manifests from orch-1: they take effect if it is elected"),
+        (("aa", "bb", "bb"), "FAIL", "orch-2, orch-3 has different manifests from orch-1"),
         (("aa", "", "aa"), "FAIL", "orch-2 can't use its folder: as leader it would change nothing"),
     ],
 )

@@ -63,7 +63,7 @@ def test_it_waits_for_the_edge_and_not_for_the_order(bgplb: Run, on_stage: Stage
     ("record", "why"),
     [
         ({"conditions": (Condition("NoStandby", "NoneReady", "gw-b: session not up"),)}, "gw-b: session not up"),
-        ({"state": "Held"}, f"it is held ('bgplb pool release {POOL}' lets it go)"),
+        ({"state": "Held"}, f"it is held ('bgplb pool release {POOL}' ends the hold)"),
     ],
 )
 def test_one_that_stays_is_code_7_with_the_reason(

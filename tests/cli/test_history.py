@@ -83,7 +83,7 @@ def test_what_happened_is_a_line_each_and_the_last_move_a_report(bgplb: Run) -> 
     assert "about 151 ms" in shown.stdout
     told = bgplb("history", "explain", POOL).stdout.splitlines()
     assert told[0].startswith(f"{POOL} moved from gw-b to gw-a on 20")
-    assert told[1] == "Clients were without answers for about 151 ms."
+    assert told[1] == "Clients got no replies for about 151 ms."
     assert "detect 120.0 ms" in told[3]
     assert told[4] == "Now    OK: 1 of 1 pools served. If gw-a fails, gw-b takes over."
     nobody = bgplb("history", "explain", "other")

@@ -80,7 +80,7 @@ def test_help_loads_no_command_and_nothing_heavy(tmp_path: Path) -> None:
 def test_status_beside_an_orchestrator_loads_nothing_heavy(on_stage: Stage) -> None:
     with beside_an_orchestrator(on_stage):
         text, modules = loaded(on_stage.folder, "status")
-    assert "orchestrators  1 of 1; orch-1 leads" in text
+    assert "orchestrators  1 of 1; leader orch-1" in text
     assert modules & set(HEAVY) == set()
 
 

@@ -14,7 +14,7 @@ from fsm.records import PoolRecord
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.http import HttpServer
 from orchestrator.status.page import STORIES, LivePage, Past, told
-from orchestrator.status.reading import Reader
+from orchestrator.status.records import Reader
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import KEYS, NOON_MS, POOL, Stage
 from tests.cli.test_view import items, status

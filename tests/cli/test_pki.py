@@ -3,15 +3,19 @@
 import json
 import subprocess
 import time
+from datetime import UTC, datetime
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 from typer.testing import CliRunner
 
 from orchestrator.cli.environment import Exit
 from orchestrator.cli.main import app
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.registry import common_metrics
+from orchestrator.store.certificates import Folder
 
 MEMBER, AGENTS = ("--member", "etcd-1=10.99.0.11"), ("--edge", "edge-1", "--node", "gw-a")
 EVERYBODY = (*MEMBER, *AGENTS, "--orchestrator", "orch-1", "--operator", "alice")
@@ -47,18 +51,29 @@ def test_everybody_gets_a_certificate_that_others_believe(folder: Path) -> None:
     assert "IP Address:10.99.0.11" in text
 
 
+def test_renew_members_gives_only_members_the_shared_common_name(folder: Path) -> None:
+    authority = Folder(folder).authority(datetime.now(UTC), 825)
+    for name, text in authority.issue("etcd-1", "etcd-1", [x509.IPAddress(ip_address("10.99.0.11"))]).items():
+        (folder / name).write_text(text)
+    assert "etcd-1" not in pki("renew", folder=folder)[1]
+    assert "etcd-1" in pki("renew", "--members", folder=folder)[1]
+    assert "etcd-1" not in pki("renew", "--members", folder=folder)[1]
+    subjects = {name: openssl("x509", "-noout", "-subject", "-in", f"{folder}/{name}.pem") for name in FILES}
+    assert [name for name, subject in subjects.items() if "bgplb-etcd-member" in subject] == ["etcd-1"]
+
+
 def test_what_is_there_stays(folder: Path) -> None:
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     code, said = pki("init", folder=folder)
     assert code == Exit.REFUSED
-    assert "void" in said
+    assert "invalidate" in said
     assert pki("issue", *EVERYBODY, "--node", "gw-b", folder=folder) == (0, f"{folder}/bgplb-node-gw-b.pem and .key\n")
     assert {name: (folder / name).read_bytes() for name in before} == before
 
 
 def test_what_ends_soon_is_told_and_renewed(folder: Path) -> None:
     assert pki("status", folder=folder)[0] == 0
-    assert pki("renew", folder=folder) == (0, "none ends within 90 days\n")
+    assert pki("renew", folder=folder) == (0, "no certificate expires within 90 days\n")
     assert pki("renew", "--within", "900", "--days", "20", folder=folder)[0] == 0
     code, said = pki("status", "-o", "json", folder=folder)
     assert code == Exit.CHECK_FAILED
@@ -86,7 +101,7 @@ def test_without_an_authority_there_is_a_way_on(tmp_path: Path) -> None:
     for word in ("issue", "renew"):
         code, said = pki(word, folder=tmp_path)
         assert code == Exit.NOT_FOUND
-        assert "'bgplb pki init' makes one" in said
+        assert "'bgplb pki init' creates one" in said
 
 
 def test_daemons_say_when_their_certificates_end(folder: Path) -> None:
@@ -106,4 +121,4 @@ def test_daemons_say_when_their_certificates_end(folder: Path) -> None:
 def test_a_file_that_is_no_certificate_is_named(folder: Path) -> None:
     (folder / "old.pem").write_text("nonsense")
     code, said = pki("status", folder=folder)
-    assert (code, "old.pem is no certificate in PEM" in said) == (Exit.BAD_INPUT, True), said
+    assert (code, "old.pem is not a PEM certificate" in said) == (Exit.BAD_INPUT, True), said

@@ -1,6 +1,7 @@
 """`bgplb site`: one description, a file for each machine, and nothing that such a file could do beyond its machine."""
 
 import errno
+import json
 import os
 import pwd
 import re
@@ -16,29 +17,28 @@ import yaml
 from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
-from dataplane.host import wholefile
+from dataplane.host import atomic_file
 from orchestrator.cli.config import model_of
 from orchestrator.cli.environment import CliError, Environment, Exit
-from orchestrator.cli.joining import read_machine
 from orchestrator.cli.main import app
+from orchestrator.cli.site_join import read_machine
 from orchestrator.config.files import load, parse
 from orchestrator.daemon.clock import wall_ms
-from orchestrator.site.machine import File, Machine, files_of
-from orchestrator.site.placing import RECORD, Change, Foreign, carry_out, compare
+from orchestrator.intent.folder import read_now
+from orchestrator.site.host_bundle import File, Machine, files_of
+from orchestrator.site.install import RECORD, Change, Foreign, carry_out, compare
 from orchestrator.store.certificates import Folder
-from tests.docs.pages import Page, pages
+from tests.docs.pages import read_page
 
 ETC = Path("/etc/bgplb")
 MACHINES = ("edge-1", "gw-a", "gw-b", "orch-1", "orch-2", "orch-3")
-PAGES = {page.name: page for page in pages()}
-SITE, MANIFESTS = (
-    body for body in PAGES["docs/running.md"].blocks("yaml") if "orchestrators:" in body or "EIPPool" in body
-)
+INSTALL = read_page("docs/install.md")
+SITE, MANIFESTS = INSTALL.section("2. Describe the site").blocks("yaml")
 
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The description of docs/running.md with its manifests; no etcd answers."""
+    """The description of docs/install.md with its manifests; no etcd answers."""
     monkeypatch.setattr("orchestrator.cli.site.listening", lambda machines, port: {one.name: False for one in machines})
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "web.yaml").write_text(MANIFESTS)
@@ -75,6 +75,30 @@ def test_each_machine_gets_a_file_with_its_own_keys_alone(site: Path) -> None:
     assert not any(key in said for key in everybody)
 
 
+def test_orchestrators_keep_a_pool_that_moved_to_a_subfolder(site: Path, tmp_path: Path) -> None:
+    folder, copy = site.parent / "manifests", tmp_path / "copy"
+    objects = {each["kind"]: each for each in yaml.safe_load_all(MANIFESTS)}
+    (folder / "pools").mkdir()
+    (folder / "web.yaml").rename(folder / "pools/web.yaml")
+    (folder / "edge.json").write_text(json.dumps(objects["EdgeGateway"]), encoding="utf-16")
+    (folder / "edge backup.json").write_bytes(b"\xff")
+    code, output = apply(site)
+    assert code == Exit.DONE and "note: pools/web.yaml: skipped" in output
+    copy.mkdir()
+    for name, text in parse(machines(site)["orch-1"].encode(), Machine, "bundle").manifests.items():
+        (copy / name).write_text(text)
+    shipped = read_now(copy)
+    assert shipped.digest() == read_now(folder).digest() != ""
+    assert list(shipped.retained()) == [("EIPPool", objects["EIPPool"]["metadata"]["name"])]
+
+
+def test_the_example_manifests_fit_the_example_site(site: Path) -> None:
+    for role, path in (("site", site), ("manifests", site.parent / "manifests/web.yaml")):
+        path.write_text(CliRunner().invoke(app, ["config", "example", role]).stdout)
+    code, output = apply(site)
+    assert code == Exit.DONE and "note:" not in output
+
+
 def test_two_at_once_make_one_authority(site: Path) -> None:
     """Each would sign with its own, and half of the machines would refuse the other half."""
     place = Folder(site.parent / "pki")
@@ -84,7 +108,7 @@ def test_two_at_once_make_one_authority(site: Path) -> None:
         wait_for("the other to wait", lambda: waits_for_a_lock(other.pid) or None, 30.0)
         place.begin(datetime.now(UTC), 1)
     said, _ = other.communicate(timeout=60)
-    assert "an authority;" not in said
+    assert "CA created;" not in said
     assert (place.path / "bgplb-node-gw-a.pem").exists()
 
 
@@ -118,14 +142,14 @@ def test_the_example_is_the_pages_site() -> None:
 BAD = {
     "edges: [edge-1]": [
         ("edges: [edge-2]", "edges: value 'edge-2': must be a list with edge-1: EdgeGateway/edge-gateway has it"),
-        ("edges: [gw-a]", "gateways[0].name: value 'gw-a': must be another name: each machine has its own"),
+        ("edges: [gw-a]", "gateways[0].name: value 'gw-a': must be a unique name"),
         ("edges: [../edge]", "edges[0]: value '../edge': must be a list of names, each a DNS label"),
         ("edges: [edge-1]\nedge: x", "edge: value 'x': unknown field; known here: orchestrators, edges, gateways"),
         ("edges: [edge-1]\nmanifests: nowhere", "nowhere: cannot be read: No such file or directory"),
     ],
     "  - {name: orch-3, address: 10.99.0.13}\n": [("", "orchestrators: value 'a list': must be an odd number")],
     "address: 10.99.0.13": [
-        ("address: 10.99.0.12", "orchestrators[2].address: value '10.99.0.12': must be another address"),
+        ("address: 10.99.0.12", "orchestrators[2].address: value '10.99.0.12': must be a unique address"),
         ("address: orch-3", "orchestrators[2].address: value 'orch-3': must be an IPv4 or IPv6 address"),
     ],
     "address: 10.10.0.11, ": [("", "gateways[0].address: missing: must be an IPv4 or IPv6 address")],
@@ -161,7 +185,7 @@ def test_an_authority_whose_key_is_kept_elsewhere_stays_the_sites(site: Path) ->
     assert apply(site)[0] == Exit.UNREACHABLE
     site.write_text(SITE.replace("operators:", "  - {name: gw-c, address: 10.10.0.13}\noperators:"))
     code, said = apply(site)
-    assert (code, f"{pki}/ca.key is not here" in said) == (Exit.NOT_FOUND, True), said
+    assert (code, f"{pki}/ca.key is missing" in said) == (Exit.NOT_FOUND, True), said
     key.rename(pki / "ca.key")
     del before[site]
     assert {path: path.read_bytes() for path in before} == before
@@ -205,29 +229,40 @@ def test_what_is_in_the_way_is_named_with_the_next_step(site: Path) -> None:
     assert not (site.parent / "pki").exists()
     odd.rename(manifest)
     (site.parent / "machines").write_text("")
-    assert "machines: is to be a folder" in apply(site)[1]
+    assert "machines: exists and is not a folder" in apply(site)[1]
     (site.parent / "machines").unlink()
     key = site.parent / "pki" / "bgplb-node-gw-a.key"
     key.unlink()
-    assert f"{key} is missing: bring it back, or remove {key.with_suffix('.pem')} too" in apply(site)[1]
+    assert f"{key} is missing: restore it, or remove {key.with_suffix('.pem')} too" in apply(site)[1]
     key.with_suffix(".pem").unlink()
     assert apply(site)[0] == Exit.DONE
 
 
-def test_both_pages_lead_to_the_same_configuration(site: Path) -> None:
+def test_both_setups_lead_to_the_same_configuration(site: Path) -> None:
     apply(site)
-    by_hand = PAGES["docs/by-hand.md"]
+    by_hand = INSTALL.section("Manual setup")
     roles = {"orch-1": "orchestrator", "edge-1": "edge-agent", "gw-a": "node-agent"}
-    for number, (name, role) in enumerate(roles.items(), 3):
-        section = next(text for text in by_hand.text.split("\n## ") if text.startswith(f"{number}. "))
+    for section, (name, role) in zip(("Orchestrators", "Edge", "Gateways"), roles.items(), strict=True):
         made = files_of(read_machine(site.parent / "machines" / f"{name}.yaml"), ETC)
-        said = parse(Page("", section).blocks("yaml")[0].encode(), model_of(role), "by hand")
+        said = parse(by_hand.section(section).blocks("yaml")[0].encode(), model_of(role), "by hand")
         assert parse(made[f"{role}.yaml"].text.encode(), model_of(role), "made") == said
     settings = set(by_hand.blocks("ini")[0].replace("/etc/etcd", str(ETC)).splitlines())
     made = files_of(read_machine(site.parent / "machines" / "orch-1.yaml"), ETC)
-    assert set(made["etcd.env"].text.splitlines()) == settings
+    assert {line for line in made["etcd.env"].text.splitlines() if line.startswith("ETCD_")} == settings
     load(site.parent / "etcd-root.yaml", model_of("cli"))
     assert made["manifests/web.yaml"].text == MANIFESTS
+
+
+@pytest.mark.parametrize(("name", "role"), [("edge-1", "edge-agent"), ("gw-a", "node-agent")])
+def test_an_orchestrator_behind_nat_may_also_run_an_agent(site: Path, name: str, role: str) -> None:
+    site.write_text(SITE.replace("name: orch-3,", f"name: {name}, endpoint: three.example.net,"))
+    assert apply(site)[0] == Exit.DONE
+    shared, other = (files_of(read_machine(site.parent / f"machines/{each}.yaml"), ETC) for each in (name, "gw-b"))
+    agent, orchestrator = (parse(shared[f"{r}.yaml"].text.encode(), model_of(r), r) for r in (role, "orchestrator"))
+    assert len({agent.run_dir, agent.state_dir, orchestrator.run_dir, orchestrator.state_dir}) == 4
+    assert [shared[each.etcd.key.name].owner for each in (agent, orchestrator)] == ["root", "bgplb"]
+    assert "https://10.99.0.13:2379" in agent.etcd.endpoints
+    assert "https://three.example.net:2379" in other["node-agent.yaml"].text
 
 
 def tampered(text: str) -> Iterator[tuple[str, str]]:
@@ -253,7 +288,7 @@ def tampered(text: str) -> Iterator[tuple[str, str]]:
         re.sub(r"(BEGIN PRIVATE KEY-----\n)\s+\S+\n", r"\1", text),
         "login: value hidden: must be a certificate and its key in PEM",
     )
-    yield text + "#" * 2**20, "at most 1048576 are read"
+    yield text + "#" * 2**20, "larger than 1048576 bytes"
 
 
 def test_a_file_that_was_changed_on_its_way_is_refused_and_shows_no_key(site: Path) -> None:
@@ -290,7 +325,7 @@ def test_a_file_whose_certificates_have_ended_replaces_nothing(site: Path, tmp_p
     apply(site)
     late = Environment(etc=tmp_path / "etc", is_root=lambda: True, wall_ms=lambda: wall_ms() + 900 * 86_400_000)
     done = CliRunner().invoke(app, ["site", "join", str(site.parent / "machines" / "gw-a.yaml")], obj=late)
-    assert (done.exit_code, "login: its certificate ended on" in done.output) == (Exit.BAD_INPUT, True), done.output
+    assert (done.exit_code, "login: its certificate expired on" in done.output) == (Exit.BAD_INPUT, True), done.output
 
 
 @pytest.fixture
@@ -352,7 +387,7 @@ def test_files_of_a_join_that_ended_early_are_not_taken_for_an_operators(
         """Put the first of two files in place, and then find the disk full."""
         files = {name: File(text, me) for name in ("manifests/a.yaml", "manifests/b.yaml")}
         change = compare(tmp_path, "orch-1", files)
-        write, done = wholefile.write, []
+        write, done = atomic_file.write, []
 
         def some(path: Path, *args: Any, **named: Any) -> None:
             if path.name == "b.yaml":
@@ -361,7 +396,7 @@ def test_files_of_a_join_that_ended_early_are_not_taken_for_an_operators(
             done.append(path.name)
 
         with monkeypatch.context() as patched, pytest.raises(OSError, match="No space"):
-            patched.setattr(wholefile, "write", some)
+            patched.setattr(atomic_file, "write", some)
             carry_out(tmp_path, change)
         assert "a.yaml" in done
 
@@ -373,7 +408,7 @@ def test_files_of_a_join_that_ended_early_are_not_taken_for_an_operators(
 
 
 def test_an_owner_who_is_no_user_here_is_named(tmp_path: Path) -> None:
-    with pytest.raises(OSError, match=r"no such user here.*'nobody-at-all'"):
+    with pytest.raises(OSError, match=r"no such user.*'nobody-at-all'"):
         put(tmp_path, {"x.yaml": File("x", "nobody-at-all")})
 
 
@@ -398,7 +433,7 @@ def test_a_manifest_that_is_gone_goes_unless_somebody_changed_it(tmp_path: Path)
 
 def test_a_machine_stays_the_one_that_it_is(gateway: dict[str, File], tmp_path: Path) -> None:
     put(tmp_path, gateway)
-    with pytest.raises(Foreign, match="this machine is gw-a already, and the file is that of gw-b"):
+    with pytest.raises(Foreign, match="this host has already joined as gw-a, but the file is for gw-b"):
         put(tmp_path, gateway, "gw-b")
     (tmp_path / RECORD).unlink()
     with pytest.raises(Foreign, match="belongs to another site"):

@@ -22,17 +22,18 @@ from fsm.records import (
     Precondition,
 )
 from fsm.types import PROBE_UNFIT_AFTER
-from orchestrator.agents import showing
+from orchestrator.agents import local_status
 from orchestrator.cli import sources
 from orchestrator.daemon.admin import Command
 from orchestrator.status import view
+from orchestrator.status.verdict import verdict
 from orchestrator.store.port import Refused
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import KEYS, POOL, Stage
 from tests.cli.test_commands import serving
 from tests.cli.test_view import status
 
-UP = GatewayWitness("up", "passing", settled=True)
+UP = GatewayWitness("up", "passing", settled=True, new_connections="passing")
 DEAD = GatewayWitness("down", "failing", PROBE_UNFIT_AFTER)
 ETCD_IS_AWAY = "etcd has not answered for 63 s"
 
@@ -41,7 +42,7 @@ def says(status: Any) -> dict[str, Command]:
     """A daemon that answers so."""
 
     async def tell(request: Mapping[str, Any]) -> object:
-        return status if request["cmd"] == "status" else showing.dump(status)
+        return status if request["cmd"] == "status" else local_status.dump(status)
 
     return {"status": tell, "dump": tell}
 
@@ -52,7 +53,7 @@ def edge(owner: GatewayWitness = UP, standby: GatewayWitness = UP) -> dict[str, 
     held = {POOL: Accepted(command, 7, True, (Plan("gw-b", 4, 3),), DEAD)}
     report = EdgePoolReport(4, "gw-b", True, True, executed_plan=4, outage_estimate_ms=151.4)
     seen = EdgeReport("i", {"gw-a": standby, "gw-b": owner}, "up", 4)
-    return showing.edge_status("edge-1", seen, {POOL: report}, held, [ETCD_IS_AWAY])
+    return local_status.edge_status("edge-1", seen, {POOL: report}, held, [ETCD_IS_AWAY])
 
 
 def test_on_the_edge_its_agent_tells_how_packets_go_now(bgplb: Run, on_stage: Stage) -> None:
@@ -63,8 +64,8 @@ def test_on_the_edge_its_agent_tells_how_packets_go_now(bgplb: Run, on_stage: St
         assert result.exit_code == 1
         shown = result.stdout.splitlines()
         assert shown[0] == "DEGRADED: 1 of 1 pools served."
-        assert shown[1:3] == [f"  etcd does not answer; this is what {socket} knows", f"  {ETCD_IS_AWAY}"]
-        assert f"{POOL}  installed  gw-b   gw-a     by the edge's plan, out ~151 ms" in shown
+        assert shown[1:3] == [f"  etcd does not answer; source: {socket}", f"  {ETCD_IS_AWAY}"]
+        assert f"{POOL}  installed  gw-b   gw-a     by the edge's plan, outage ~151 ms" in shown
         assert "session down, probe failing, seen by edge-1" in bgplb("status", "-o", "wide").stdout
         dumped = bgplb("fsm", "dump")
         assert (dumped.exit_code, str(socket) in dumped.stdout, "gw-b" in dumped.stdout) == (0, True, True)
@@ -72,10 +73,16 @@ def test_on_the_edge_its_agent_tells_how_packets_go_now(bgplb: Run, on_stage: St
         assert bgplb("status").stdout.startswith(f"OUTAGE: 0 of 1 pools served, nobody serves {POOL}.")
 
 
+def test_an_edge_does_not_count_a_pool_as_served_without_a_passing_tcp_probe() -> None:
+    blocked = GatewayWitness("up", "passing", settled=True)
+    found = verdict({**edge(blocked, blocked), "problems": []})
+    assert (found["word"], found["text"][:19]) == ("UNKNOWN", "0 of 1 pools served")
+
+
 def test_on_a_gateway_its_agent_tells_what_it_announces_and_lacks(bgplb: Run, on_stage: Stage) -> None:
     on_stage.store.reachable = False
     seen = NodeReport("i", False, (Precondition("forwarding", False, "net.ipv4.ip_forward is 0"),))
-    status = showing.gateway_status("gw-a", seen, {POOL: NodePoolReport(4, True, True)}, [])
+    status = local_status.gateway_status("gw-a", seen, {POOL: NodePoolReport(4, True, True)}, [])
     with serving(on_stage.environment.run / "gw-a.agent.sock", says(status)):
         shown = bgplb("status").stdout.splitlines()
     assert shown[0] == "DEGRADED: gw-a announces 1 of 1 pool."
@@ -92,7 +99,7 @@ def test_a_user_who_may_read_only_his_own_is_told_so_and_all_can_be_well(
     with serving(on_stage.environment.run / "edge-1.agent.sock", says({**edge(), "problems": []})):
         result = bgplb("status")
     assert result.exit_code == 0
-    assert "this machine may read only its own data in etcd; this is what " in result.stdout
+    assert "this host may read only its own data in etcd; source: " in result.stdout
 
 
 def orchestrator(on_stage: Stage, age_ms: int) -> dict[str, Any]:
@@ -108,14 +115,14 @@ def test_an_orchestrator_that_has_read_nothing_yet_does_not_say_that_there_is_no
         for words in (["status"], ["status", "-o", "json"], ["status", "--socket", str(socket)]):
             result = bgplb(*words)
             assert (result.exit_code, result.stdout) == (5, "")
-            assert f"{socket}: not known yet: it has not read etcd since it was started" in result.stderr
+            assert f"{socket}: no data yet: the daemon has not read etcd since startup" in result.stderr
 
 
 def test_who_knows_best_is_believed_and_an_old_copy_is_not_called_well(bgplb: Run, on_stage: Stage) -> None:
     on_stage.store.reachable = False
     run = on_stage.environment.run
     with serving(run / "orch-1.sock", says(orchestrator(on_stage, 63_000))):
-        assert bgplb("status").stdout.startswith("UNKNOWN: 63 s ago it was: 1 of 1 pools served.")
+        assert bgplb("status").stdout.startswith("UNKNOWN: As of 1 min 3 s ago: 1 of 1 pools served.")
         with serving(run / "edge-1.agent.sock", says(edge())):
             assert json.loads(bgplb("status", "-o", "json").stdout)["machine"] == {"role": "edge", "name": "edge-1"}
             with serving(run / "orch-2.sock", says(orchestrator(on_stage, 900))):

@@ -52,7 +52,7 @@ def test_accept_raises_the_counter_above_every_edge_and_names_the_generations_be
     assert result.exit_code == 0, result.stderr
     assert "edge edge-1: highest epoch 12" in result.stdout
     assert "the next epoch is 13" in result.stdout
-    assert "every daemon that is registered obeys it" in result.stdout
+    assert "all registered daemons have accepted it" in result.stdout
     assert counter(on_stage) == 12
     assert meta(on_stage).accepts == ("ancient", "old", "older", "present")
     assert meta(on_stage).generation not in meta(on_stage).accepts
@@ -134,6 +134,6 @@ def test_status_names_the_generation_and_everybody_who_refuses(bgplb: Run, on_st
     on_stage.put(KEYS.meta, Meta("present"))
     refuse(on_stage, ("edge", "edge-1"), ("orchestrator", "orch-2"))
     shown = bgplb("status").stdout
-    assert f"edge edge-1 does not obey this store: {REFUSAL}" in shown
-    assert f"orchestrator orch-2 does not obey this store: {REFUSAL}" in shown
+    assert f"edge edge-1 rejects this store: {REFUSAL}" in shown
+    assert f"orchestrator orch-2 rejects this store: {REFUSAL}" in shown
     assert '"generation": "present"' in bgplb("status", "-o", "json").stdout

@@ -6,16 +6,30 @@ from functools import partial
 
 import pytest
 
-from fsm.records import Condition, EdgeReport, EgressPolicySpec, GatewayWitness, Notes, PoolRecord, TenantPlace
+from fsm.policy.view import route_id
+from fsm.records import (
+    Attachment,
+    Condition,
+    EdgeReport,
+    EgressPolicySpec,
+    EgressReport,
+    GatewayWitness,
+    NetworkGatewaySpec,
+    Notes,
+    PolicyTransition,
+    PoolRecord,
+    TenantPlace,
+    WayOut,
+)
 from fsm.types import MANUAL, PROBE_UNFIT_AFTER
 from orchestrator.cli.status import AGAIN_S
-from orchestrator.status.reading import Reader
+from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import KEYS, POOL, Stage
 from tests.cli.test_view import items, put_pool, status
 
-UP = GatewayWitness("up", "passing", settled=True, full_size="passing")
+UP = GatewayWitness("up", "passing", settled=True, full_size="passing", new_connections="passing")
 DEAD = GatewayWitness("down", "failing", PROBE_UNFIT_AFTER)
 
 
@@ -55,7 +69,7 @@ def test_a_standby_that_comes_and_goes_is_none(bgplb: Run, on_stage: Stage) -> N
     on_stage.put(KEYS.spec("Notes", "leader"), Notes(restless=("gw-b",)))
     said = lines(bgplb)
     assert said[0] == "DEGRADED: 1 of 1 pools served. The next failure of gw-a is an outage."
-    assert said[1] == "  gateway gw-b is not ready: comes and goes"
+    assert said[1] == "  gateway gw-b is not ready: flapping"
 
 
 @pytest.mark.parametrize("state", ["Stranded", "Held", "ActiveHealthy"])
@@ -84,7 +98,7 @@ def test_a_held_pool_is_not_well_and_says_what_that_means(bgplb: Run, on_stage: 
 def test_a_pool_that_only_people_move_is_well(bgplb: Run, on_stage: Stage) -> None:
     put_pool(on_stage, standby=None, conditions=(Condition(MANUAL, "ByOrderOnly", "an order moves it"),))
     found = bgplb("status")
-    assert found.stdout.startswith(f"OK: 1 of 1 pools served. No failover of {POOL} but by 'bgplb pool move'.\n")
+    assert found.stdout.startswith(f"OK: 1 of 1 pools served. No failover of {POOL} except by 'bgplb pool move'.\n")
     assert found.exit_code == 0
 
 
@@ -104,29 +118,44 @@ def test_members_that_are_gone_are_named(bgplb: Run, on_stage: Stage, monkeypatc
     on_stage.put(KEYS.spec("Notes", "leader"), Notes(orchestrators={"orch-1": 0, "orch-2": 1_900_000_000_000}))
     said = lines(bgplb)
     assert said[0].startswith("DEGRADED: 1 of 1 pools served.")
-    assert said[1:3] == ["  orchestrator orch-2 is silent", "  etcd 10.99.0.3:2379 does not answer"]
-    assert "orchestrators  1 of 2; orch-2 silent; orch-1 leads" in said
-    assert "etcd           2 of 3; 10.99.0.3:2379 silent" in said
+    assert said[1:3] == ["  orchestrator orch-2 is not reporting", "  etcd 10.99.0.3:2379 does not answer"]
+    assert "orchestrators  1 of 2; orch-2 not reporting; leader orch-1" in said
+    assert "etcd           2 of 3; 10.99.0.3:2379 unreachable" in said
 
 
 def test_an_old_copy_is_never_called_well(on_stage: Stage) -> None:
     found = status(on_stage, age_ms=63_000)
     assert (verdict(found)["word"], verdict(found)["text"]) == (
         "UNKNOWN",
-        "63 s ago it was: 1 of 1 pools served. If gw-a fails, gw-b takes over.",
+        "As of 1 min 3 s ago: 1 of 1 pools served. If gw-a fails, gw-b takes over.",
     )
 
 
-def test_tenants_that_can_not_leave_are_named(bgplb: Run, on_stage: Stage) -> None:
-    policy = EgressPolicySpec("team.web", "vpc-1", "lan", "internet", {"node-1": TenantPlace(0, "fcbb::1")})
-    on_stage.put(KEYS.spec("NetworkEgressPolicy", policy.name), policy)
-    assert "egress         1 of 1 policies let their tenants out" in bgplb("status").stdout
-    for name, changes in {"team.mail": {"gateway": ""}, "team.chat": {"places": {}}}.items():
-        on_stage.put(KEYS.spec("NetworkEgressPolicy", name), replace(policy, name=name, **changes))  # type: ignore[arg-type]
-    said = lines(bgplb)
-    assert "  policy team/mail lets nobody out: there is no NetworkGateway for it" in said
-    assert "  policy team/chat lets nobody out: no node has its network" in said
-    assert "egress         1 of 3 policies let their tenants out" in said
+def confirmed_policy(stage: Stage) -> EgressPolicySpec:
+    gateway = NetworkGatewaySpec("internet", POOL, "2001:db8:a1::/48", ("100.64.0.0/18",))
+    entry = PolicyTransition(1, "Installing", "ActiveHealthy", "RouteConfirmed", "", 1, gateway.name, POOL)
+    policy = EgressPolicySpec("team.web", "vpc-1", "lan", gateway.name, {"node-1": TenantPlace(0, "2001:db8:c1::")})
+    policy = replace(policy, state=entry.to_state, pool=POOL, history=(entry,))
+    route = route_id(policy.name, WayOut("vpc-1", "lan", gateway.locator, ("100.64.0.1/32",)))
+    report = EgressReport((Attachment("vpc-1", "lan", "2001:db8:c1::", route),))
+    stage.put(KEYS.spec("NetworkGateway", gateway.name), gateway)
+    stage.put(KEYS.spec("NetworkEgressPolicy", policy.name), policy)
+    stage.put(KEYS.observed("node", "node-1", "egress", "node"), report)
+    return policy
+
+
+def test_policies_without_a_confirmed_route_are_named(bgplb: Run, on_stage: Stage) -> None:
+    policy = confirmed_policy(on_stage)
+    assert "egress         1 of 1 policies active" in bgplb("status").stdout
+    for each in (
+        replace(policy, name="team.mail", gateway="old"),
+        EgressPolicySpec("team.chat", "x", "lan", "internet"),
+    ):
+        on_stage.put(KEYS.spec("NetworkEgressPolicy", each.name), each)
+    said = "\n".join(lines(bgplb))
+    assert "  policy team/mail is Orphaned: NetworkGateway old was deleted" in said
+    assert "  policy team/chat is Unattached: no node has the attachment lan of VPC x" in said
+    assert "egress         1 of 3 policies active" in said
 
 
 def test_a_thousand_pools_with_one_cause_are_one_reason(on_stage: Stage) -> None:

@@ -12,7 +12,7 @@ from fsm.records import AgentRecord, GatewayDrain, HistoryEntry, NodeReport, Poo
 from fsm.types import Heartbeat
 from orchestrator.daemon.clock import iso
 from orchestrator.status import view
-from orchestrator.status.reading import Reader
+from orchestrator.status.records import Reader
 from orchestrator.store.port import KeyValue
 from orchestrator.store.records import encode
 from tests.cli.stand_ins import KEYS, NOON_MS, POOL, Stage
@@ -129,13 +129,13 @@ def test_a_pool_that_no_leader_has_taken_up_is_named(on_stage: Stage) -> None:
     on_stage.server.items.pop(KEYS.machine("pool", POOL))
     found = status(on_stage)
     assert found["pools"] == []
-    assert found["problems"] == [f"accepted and not yet taken up by a leader: pool {POOL}"]
+    assert found["problems"] == [f"accepted, waiting for a leader: pool {POOL}"]
 
 
 def test_what_only_the_leader_knows_is_told_with_the_rest(on_stage: Stage) -> None:
     on_stage.server.items.pop(KEYS.machine("pool", POOL))
     found = status(on_stage, problems=["a.yaml: bad"])
-    assert found["problems"] == ["a.yaml: bad", f"accepted and not yet taken up by a leader: pool {POOL}"]
+    assert found["problems"] == ["a.yaml: bad", f"accepted, waiting for a leader: pool {POOL}"]
 
 
 def test_nobody_leads(on_stage: Stage) -> None:

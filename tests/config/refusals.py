@@ -8,6 +8,42 @@ from tests.config.texts import BOTH, EDGE_GATEWAY, ONE_EDGE, POOL, edges_text
 FIRST = "EIPPool/external-ip-pool-1"
 
 ONE = [
+    *(
+        (
+            f"{field}: {error}",
+            f"{POOL}  {field}: [{{protocol: TCP, port: 80, {entry}}}]\n",
+            f"{FIRST}: spec.{field}[0].{error}",
+        )
+        for field, entry, error in (
+            ("portMappings", "to: 192.0.2.200", "to: value '192.0.2.200': must be an address within"),
+            ("portMappings", "to: 192.0.2.1, endPort: 79", "endPort: value '79': must be at least port"),
+            ("forwards", "address: 192.0.2.200", "address: value '192.0.2.200': must be an address within"),
+            ("forwards", "address: 192.0.2.1, to: 127.0.0.1", "to: value '127.0.0.1': must be a unicast"),
+            ("forwards", "address: 192.0.2.1, to: 'fd00::1'", "to: value 'fd00::1': must be of the same IP version"),
+            ("forwards", "address: 192.0.2.1, endPort: 81, toPort: 65535", "toPort: value '65535': must be equal"),
+            ("forwards", "address: 192.0.2.1, udpRequest: ab", "udpRequest: value 'ab': must be left out"),
+        )
+    ),
+    (
+        "aggregateIPv6 alone",
+        POOL.replace("aggregate: 192.0.2.0/24", "aggregateIPv6: 2001:db8::/32"),
+        f"{FIRST}: spec.aggregateIPv6: value '2001:db8::/32': must be given together with aggregate",
+    ),
+    (
+        "health check outside the pool",
+        POOL + "  healthCheck: {address: 192.0.2.200, port: 80}\n",
+        f"{FIRST}: spec.healthCheck.address: value '192.0.2.200': must be an address within spec.addresses",
+    ),
+    (
+        "health check with a header in its path",
+        POOL + "  healthCheck: {address: 192.0.2.10, port: 80, path: '/ HTTP/1.1'}\n",
+        f"{FIRST}: spec.healthCheck.path: value '/ HTTP/1.1': must be up to 256 ASCII characters without spaces",
+    ),
+    (
+        "TCP health check with a host",
+        POOL + "  healthCheck: {address: 192.0.2.10, port: 80, host: www.example.com}\n",
+        f"{FIRST}: spec.healthCheck.host: value 'www.example.com': must be given together with path",
+    ),
     (
         "unknown field",
         POOL + "  colour: red\n",
@@ -34,12 +70,43 @@ ONE = [
         POOL.replace("192.0.2.0/24", "192.0.2.1/24"),
         f"{FIRST}: spec.aggregate: value '192.0.2.1/24': host bits are set; the prefix is 192.0.2.0/24",
     ),
+    *(
+        (
+            f"entry {entry}",
+            BOTH.replace("192.0.2.0/26", f"'{entry}'"),
+            f"{FIRST}: spec.addresses[0]: value '{entry}': must be {allowed}",
+        )
+        for entry, allowed in (
+            ("192.0.2.20-192.0.2.3", "a range of two full addresses"),
+            ("192.0.2.10-20", "a range of two full addresses"),
+            ("192.0.2.10-2001:db8::1", "a range of two full addresses"),
+            ("192.0.2.250-192.0.3.4", "within aggregate"),
+            ("2001:db9::1", "within aggregate"),
+            ("192.0.2.010", "an IPv4 prefix"),
+            ("2001:db8::%eth0/64", "an IPv4 prefix"),
+        )
+    ),
+    *(
+        (
+            f"unroutable {entry}",
+            POOL.replace("192.0.2.0/24", "::/0" if ":" in entry else "0.0.0.0/0").replace("192.0.2.0/26", entry),
+            f"{FIRST}: spec.addresses[0]: value '{entry}': must be routable, but",
+        )
+        for entry in (
+            "0.0.0.0/24",
+            "127.0.0.1",
+            "169.254.1.0/24",
+            "224.0.0.1-224.0.0.9",
+            "255.255.255.255/32",
+            "::1",
+            "fe80::/64",
+            "ff02::/64",
+        )
+    ),
     (
-        "an address",
-        POOL.replace("192.0.2.0/26", "192.0.2.7"),
-        f"{FIRST}: spec.addresses[0]: value '192.0.2.7': must be an IPv4 prefix of /16 to /32 or an IPv6 prefix of "
-        "/32 to "
-        "/128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64; a single address is 192.0.2.7/32",
+        "IPv6 host without brackets",
+        POOL + "  healthCheck: {address: 192.0.2.10, port: 80, path: /, host: '2001:db8::1'}\n",
+        f"{FIRST}: spec.healthCheck.host: value '2001:db8::1': must be a host name or IP address",
     ),
     (
         "outside the aggregate",
@@ -76,13 +143,6 @@ ONE = [
         "IPv6 with host bits",
         BOTH.replace("2001:db8:2::/64", "2001:db8:2::1/64"),
         f"{FIRST}: spec.addresses[1]: value '2001:db8:2::1/64': host bits are set; the prefix is 2001:db8:2::/64",
-    ),
-    (
-        "an IPv6 address",
-        BOTH.replace("2001:db8:2::/64", "2001:db8:2::1"),
-        f"{FIRST}: spec.addresses[1]: value '2001:db8:2::1': must be an IPv4 prefix of /16 to /32 or an IPv6 prefix "
-        "of /32 to "
-        "/128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64; a single address is 2001:db8:2::1/128",
     ),
     (
         "IPv6 too wide",
@@ -158,11 +218,6 @@ ONE = [
         "ending with '-' (RFC 1123)",
     ),
     (
-        "cluster-scoped",
-        POOL.replace("metadata:\n", "metadata:\n  namespace: x\n"),
-        f"{FIRST}: metadata.namespace: value 'x': unknown field; known here: name, labels",
-    ),
-    (
         "api version",
         POOL.replace("v1alpha1", "v1"),
         f"{FIRST}: apiVersion: value 'networking.example.net/v1': must be networking.example.net/v1alpha1",
@@ -185,6 +240,7 @@ GROUPS = [
         TUNNEL + "{mtu: '1300'}\n",
         "spec.tunnel.mtu: value '1300': must be a whole number: 1280 to 1420 bytes",
     ),
+    ("loopback tunnels", TUNNEL + "{ipv4: 127.1.0.0/16}\n", "spec.tunnel.ipv4: value '127.1.0.0/16': must be routable"),
     ("port base", TUNNEL + "{portBase: 65300}\n", "spec.tunnel.portBase: value '65300': must be 1024 to 65280"),
     (
         "tunnel range too small",
@@ -283,7 +339,7 @@ GROUPS = [
     (
         "more than a slot can number",
         EDGE_GATEWAY.replace("gw-a, gw-b", ", ".join(f"gw-{n}" for n in range(256))),
-        "spec.gateways: value 'a list': must be a list of 1 to 255 names",
+        "spec.gateways: value 'a list': must be a list of up to 255 names",
     ),
 ]
 """EdgeGateways."""

@@ -34,7 +34,7 @@ def test_a_good_one_is_read() -> None:
     ("fields", "said"),
     [
         ({"tenants": [LAN | {"table": 254}]}, r"egress.tenants\[0\].table: .* the kernel's own 'main'"),
-        ({"tenants": [LAN | {"table": 10078}]}, r"egress.tenants\[0\].table: .* which answers go by"),
+        ({"tenants": [LAN | {"table": 10078}]}, r"egress.tenants\[0\].table: .* the return-path tables"),
         ({"tenants": [LAN, LAN | {"table": 7}]}, r"egress.tenants\[1\].interface: .* no other network"),
         ({"tenants": [LAN | {"interface": "eth1"}]}, r"egress.tenants\[0\].interface: .* towards the fabric"),
         ({"closed": ["fe80::%eth0/10"]}, r"egress.closed\[0\]: .* without host bits"),

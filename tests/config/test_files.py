@@ -135,8 +135,8 @@ BAD = [
         "tables: {signal: 255}\n",
         "f.yaml: tables.signal: value '255': must be another table than 255",
     ),
-    ("mask with a hole", "marks: {mask: 0x0f0f}\n", "f.yaml: marks.mask: value '3855': must be 4 to 16 bits in a row"),
-    ("mask too narrow", "marks: {mask: 0x7}\n", "f.yaml: marks.mask: value '7': must be 4 to 16 bits in a row"),
+    ("mask with a hole", "marks: {mask: 0x0f0f}\n", "f.yaml: marks.mask: value '3855': must be 1 to 16 bits in a row"),
+    ("mask too wide", "marks: {mask: 0x1ffff}\n", "f.yaml: marks.mask: value '131071': must be 1 to 16 bits in a row"),
     (
         "no interface",
         "wireguard: {interface_prefix: 'x y'}\n",
@@ -213,11 +213,10 @@ BROKEN = [
     ("", "f.yaml: name: missing: must be a node's name: DNS labels"),
     ("name: [\n", "f.yaml:2: not valid YAML: "),
     ("name: a\nname: b\n", "f.yaml:2: the key 'name' is given twice"),
-    ("a: &x [1]\nb: *x\n", "f.yaml:1: anchors and aliases (&NAME, *NAME) are not read; write it out"),
+    ("a: &x [*x]\n", "f.yaml:1: nested too deeply, or an alias refers to itself"),
     ("- 1\n", "f.yaml: value 'a list': must be a mapping with the fields name, state_dir"),
     ("name: a\n---\nname: b\n", "f.yaml:3: a second document; one is allowed"),
     ("name: \x00\n", "f.yaml:1: not valid YAML: "),
-    ("name: 2026-02-31\n", "f.yaml:1: not valid YAML: "),
     ("[" * 3000, "f.yaml:1: "),
 ]
 
@@ -230,7 +229,7 @@ def test_a_text_that_is_no_configuration(text: str, said: str) -> None:
 def test_a_text_that_is_not_utf8_or_too_long() -> None:
     with pytest.raises(ConfigError, match="f:2: the text is not UTF-8"):
         parse(b"a: 1\nb: \xff\xfe\n", CliConfig, "f")
-    with pytest.raises(ConfigError, match=r"the file has \d+ bytes, at most 1048576 are read"):
+    with pytest.raises(ConfigError, match=r"the file is larger than 1048576 bytes"):
         parse(b"#" * 1_048_577, CliConfig, "f")
 
 
@@ -257,7 +256,7 @@ def test_an_example_is_good_also_with_every_comment_taken_away(model: type[BaseM
     as_printed = parse(text.encode(), model, "example")
     settings = [line for line in text.splitlines() if re.match(r" *(# )?[a-z_]+:( |$)", line)]
     # Intent has one source: either manifests or kubernetes.
-    other = r" *# (kubernetes|kubeconfig|metallb_namespace|load_balancer_class|vpc_label):"
+    other = r" *# (kubernetes|kubeconfig|metallb_namespace|load_balancer_class|vpc_label|api_group|follow_nodes):"
     together = [line for line in settings if not re.match(other, line)]
     every = "\n".join(line.replace("# ", "", 1) for line in together)
     assert parse(every.encode(), model, "every").model_dump(exclude=ABSENT) == as_printed.model_dump(exclude=ABSENT)

@@ -18,7 +18,7 @@ from orchestrator.intent.folder import (
     read_files,
     read_now,
 )
-from orchestrator.intent.reading import Intent
+from orchestrator.intent.loader import Intent
 from tests.config.texts import EDGE_GATEWAY, POOL
 
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from fsm.records import EdgeGatewaySpec, EdgeSpec, LabelRequirement, PoolSpec
-from orchestrator.intent.reading import Intent, read_intent
+from orchestrator.intent.loader import Intent, read_intent
 from tests.config.refusals import FIRST, GROUPS, ONE
 from tests.config.texts import EDGE_GATEWAY, ONE_EDGE, POOL, edges_text
 
@@ -200,8 +200,6 @@ ODD = [
         "c.yaml:1: kind: one of EIPPool, EdgeGateway, NetworkGateway, NetworkEgressPolicy (networking",
     ),
     ("no object", "- 1\n", "c.yaml:1: value 'a list': must be an object with apiVersion, kind, metadata and spec"),
-    ("an empty file", "", "c.yaml: holds no object; remove the file, or finish writing it"),
-    ("only a comment", "# later\n", "c.yaml: holds no object; remove the file, or finish writing it"),
     ("half a line", SECOND[:-30] + "[", "c.yaml:"),
     ("a key twice", SECOND + "kind: EIPPool\n", "c.yaml:16: the key 'kind' is given twice"),
 ]
@@ -220,7 +218,7 @@ def test_a_half_written_file_is_never_taken_for_less(cut: int) -> None:
 
 
 def test_an_empty_folder_is_a_problem_and_no_deletion() -> None:
-    assert refusal({}) == ["/etc/intent: holds no *.yaml or *.yml file; an empty folder deletes nothing"]
+    assert refusal({}) == ["/etc/intent: holds no *.yaml, *.yml or *.json file; an empty folder deletes nothing"]
 
 
 def test_all_problems_of_all_files_come_at_once() -> None:

@@ -60,3 +60,14 @@ def test_probe_and_tunnel_ranges_of_ipv6_that_overlap() -> None:
         "tunnel.ipv6, "
         "fd77::/48"
     ]
+
+
+@pytest.mark.parametrize(("length", "valid"), [(32, False), (48, False), (128, True)])
+def test_an_egress_pool_holds_a_single_ipv6_address(length: int, valid: bool) -> None:
+    pool = BOTH.replace("/26", "/32").replace("2001:db8:2::/64", f"2001:db8::/{length}")
+    gateway = (
+        "apiVersion: networking.example.net/v1alpha1\nkind: NetworkGateway\nmetadata: {name: out}\n"
+        "spec: {poolRef: external-ip-pool-1, egressSID: 'fd50::/48'}\n"
+    )
+    problems = read({"a.yaml": EDGE_GATEWAY, "b.yaml": pool, "c.yaml": gateway}).problems
+    assert [problem.field for problem in problems] == ([] if valid else ["spec.poolRef"])

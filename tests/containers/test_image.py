@@ -13,6 +13,7 @@ import yaml
 from cyclonedx.model.bom import Bom
 
 from tests.containers.archive import IMAGE, Archive
+from tests.pinned import MAKING_S, outside_time_limit
 from tests.style.sources import REPOSITORY
 from tests.wiring.box import Box
 
@@ -67,5 +68,7 @@ def test_an_orchestrator_begins_to_lead(unpacked: Path, box: Box) -> None:
 
 
 def test_the_same_input_gives_the_same_digest(archive: Archive) -> None:
-    subprocess.run([sys.executable, str(REPOSITORY / "deploy/image/build.py")], check=True, capture_output=True)
+    command = [sys.executable, str(REPOSITORY / "deploy/image/build.py")]
+    with outside_time_limit():
+        subprocess.run(command, timeout=MAKING_S, check=True, capture_output=True)
     assert Archive(IMAGE).digest == archive.digest

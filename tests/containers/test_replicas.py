@@ -4,7 +4,6 @@ import json
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +15,13 @@ from testcontainers.core.config import testcontainers_config
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
+from orchestrator.version import RELEASE
 from tests.containers.archive import Archive
 from tests.containers.engine import running
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.containers, pytest.mark.root, pytest.mark.timeout(600)]
-IMAGE = f"bgplb:{version('bgplb')}"
+IMAGE = f"bgplb:{RELEASE}"
 NAMES = ("orch-1", "orch-2", "orch-3")
 LIMIT_S = 60.0
 AS_IN_A_POD: dict[str, Any] = {

@@ -1,22 +1,18 @@
-"""Connections as bytes, and who tells of which: without a kernel."""
+"""Conntrack sync without a kernel: encoding, the flow filter, identity and peer health."""
 
-import json
-import os
 import socket
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import asdict
-from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dataplane.conntrack import sync, wire
-from dataplane.conntrack.order import STATUS, WANTED, Filter, Sharing
-from dataplane.conntrack.sync import Sync
+from dataplane.conntrack import wire
+from dataplane.conntrack.control import Filter, Sharing
+from dataplane.conntrack.identity import TlsIdentity
+from dataplane.conntrack.session import Frame, Session
 from dataplane.conntrack.wire import COPY, NEWS, TCP, UDP, Connection
+from dataplane.wireguard.keys import PrivateKey
 
 PORTS = st.binary(min_size=2, max_size=2)
 MASK = 0xFF00_0000
@@ -34,13 +30,13 @@ def connections(draw: Any) -> Connection:
 
 
 @given(st.lists(connections(), max_size=15), st.sampled_from([NEWS, COPY, 0, 17]))
-def test_what_is_told_is_what_is_taken(told: list[Connection], age_s: int) -> None:
+def test_records_round_trip(told: list[Connection], age_s: int) -> None:
     records = b"".join(wire.pack(age_s, one, MASK) for one in told)
     assert list(wire.unpack(records, MASK)) == [(age_s, one) for one in told]
 
 
 @given(connections())
-def test_the_kernel_is_asked_for_what_was_told(one: Connection) -> None:
+def test_a_create_request_carries_the_entry(one: Connection) -> None:
     ((_, _, asked),) = wire.parse(wire.creating(one))
     assert isinstance(asked, Connection)
     assert (asked.key, asked.state, asked.timeout_s, asked.mark) == (one.key, one.state, one.timeout_s, one.mark)
@@ -55,14 +51,14 @@ def test_gateways_may_keep_a_connections_edge_in_other_bits() -> None:
     assert [one.mark for _, one in wire.unpack(wire.pack(NEWS, third, 0xFF), 0xF0)] == [0], "no room for the 23rd"
 
 
-def test_an_entry_without_a_state_is_nobodys() -> None:
+def test_a_tcp_entry_without_a_state_is_skipped() -> None:
     """A record of it would spoil the datagram for the others."""
     ((_, _, asked),) = wire.parse(wire.creating(connection(protocol=TCP)._replace(state=0)))
     assert asked is None
 
 
 @given(st.binary(max_size=300), connections())
-def test_nonsense_ends_nobody(data: bytes, one: Connection) -> None:
+def test_malformed_input_raises_only_value_error(data: bytes, one: Connection) -> None:
     list(wire.parse(data))
     whole = wire.creating(one)
     list(wire.parse(whole[: len(data)] + data))
@@ -89,153 +85,57 @@ def test_blocks_and_own_addresses_say_what_is_shared() -> None:
     assert connection("10.10.0.1") not in all_but_own
 
 
-class Paper:
-    """A table on paper, whose entries a test sets, and a clock."""
+def test_only_flows_whose_replies_follow_the_pool_are_replicated() -> None:
+    wanted = Filter(Sharing("lan0", "10.10.0.1", ignored=("10.10.0.1",), session_addresses=("192.0.2.200",)))
+    flow = connection()
+    assert flow in wanted
+    assert flow._replace(answered=socket.inet_aton("10.244.0.0")) not in wanted, "masqueraded to an overlay address"
+    assert flow._replace(answered=flow.source) not in wanted, "no source NAT"
+    assert flow._replace(answering=socket.inet_aton("10.10.0.1")) in wanted, "a backend on this host"
+    assert flow._replace(status=wire.SEQ_ADJUST) not in wanted, "sequence offsets are not replicated"
+
+
+def test_the_certificate_depends_only_on_the_wireguard_key() -> None:
+    key = PrivateKey.generate()
+    assert TlsIdentity(key).certificate == TlsIdentity(key).certificate
+    assert TlsIdentity(key).certificate != TlsIdentity(PrivateKey.generate()).certificate
+
+
+class Frames:
+    """A channel whose received frames the test sets."""
+
+    backlog = 0
 
     def __init__(self) -> None:
-        self.entries: list[Connection] = []
-        self.news_now: list[Connection] = []
-        self.put_in: list[tuple[int, Connection]] = []
-        self.refused: dict[str, int] = {}
-        self.now_s = 0.0
+        self.incoming: list[tuple[int, bytes]] = []
+        self.sent: dict[int, bytes] = {}
+        self.queue = self.sent.__setitem__
 
-    def now(self) -> float:
-        return self.now_s
+    def receive(self) -> list[tuple[int, bytes]]:
+        return self.incoming
 
-    async def sleep(self, seconds: float) -> None:
-        self.now_s += seconds
-
-    def changes(self) -> tuple[list[Connection], bool]:
-        return self.news_now, False
-
-    def listed(self) -> tuple[Sequence[Connection], bool]:
-        return self.entries, True
-
-    def age_s(self, one: Connection) -> int:
-        return 120 - one.timeout_s
-
-    def put(self, told: Sequence[tuple[int, Connection]], copied: Callable[[Connection], bool]) -> list[Connection]:
-        self.put_in += told
-        return [one for _, one in told]
+    def flush(self) -> None:
+        pass
 
 
-@pytest.fixture
-def shared(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> tuple[Sync, Paper, socket.socket]:
-    """A gateway with a table on paper, and the LAN's end of its socket."""
-    table, (ours, lan) = Paper(), socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-    lan.settimeout(5)
+def test_a_peer_that_is_alive_but_behind_is_lagging_and_then_disconnected() -> None:
+    channel = Frames()
+    session = Session(cast("Any", channel), cast("Any", None), 100.0)
 
-    class Ours:
-        """Sends into the pair, where an address means nothing."""
+    def state_after(now: float, kind: int, payload: bytes = b"") -> str:
+        channel.incoming = [(kind, payload)]
+        session.exchange(now)
+        return session.state(now)
 
-        def sendto(self, data: bytes, _address: object) -> None:
-            ours.send(data)
-
-        def recvfrom(self, size: int) -> tuple[bytes, tuple[str, int]]:
-            return ours.recv(size), ("10.10.0.2", 3780)
-
-    monkeypatch.setattr(sync, "Table", lambda _mask: table)
-    monkeypatch.setattr(sync, "_joined", lambda _wanted: Ours())
-    return Sync(tmp_path, Sharing("lan0", "10.10.0.1", blocks=("10.0.0.0/24",)), table), table, lan
-
-
-def look(shared: tuple[Sync, Paper, socket.socket], now_s: float, everything: bool = False) -> list[tuple[int, int]]:
-    """What is told at a look through the table: kind and port."""
-    one, table, lan = shared
-    one._listing = everything
-    table.now_s = now_s
-    one._tell_listed()
-    lan.setblocking(False)
-    told = b""
-    with suppress(BlockingIOError):
-        while True:
-            told += lan.recv(2000)[20:]
-    return [(kind, int.from_bytes(each.source_port)) for kind, each in wire.unpack(told, 0)]
-
-
-def test_a_stream_is_told_of_while_it_lives_here(shared: tuple[Sync, Paper, socket.socket]) -> None:
-    one, table, lan = shared
-    table.entries = [connection(port=1), connection(port=2, timeout_s=80), connection(port=3, protocol=TCP)]
-    assert look(shared, 0, everything=True) == [(0, 1), (40, 2), (0, 3)], "each with the age of its last packet"
-    assert look(shared, 20) == [(0, 1)], "the second had no packet for long, and of TCP's there is other news"
-
-    lan.send(sync._DATAGRAM.pack(b"bgpc", 1, 0, 0, 1, b"somebody") + wire.pack(NEWS, connection(port=2), 0))
-    one._hear()
-    assert table.put_in == [(NEWS, connection(port=2))]
-    table.entries = [connection(port=2, timeout_s=100)]
-    assert look(shared, 40) == [], "another gateway's word is no packet here"
-    assert look(shared, 40, everything=True) == [(COPY, 2)]
-    table.entries = [connection(port=2)]
-    assert look(shared, 60) == [(0, 2)], "now there was one"
-
-
-def test_news_is_not_taken_back_by_a_list_that_the_kernel_had_made_before(
-    shared: tuple[Sync, Paper, socket.socket],
-) -> None:
-    one, table, lan = shared
-    table.entries = [connection(port=1, protocol=TCP)._replace(state=2), connection(port=2, protocol=TCP)]
-    table.news_now, one._listing = [connection(port=1, protocol=TCP)], True
-    one._tell_news()
-    assert lan.recv(2000)[5] == 0
-    assert look(shared, 0, everything=True) == [(0, 2)]
-    assert look(shared, 0, everything=True) == [(0, 1), (0, 2)], "the next piece is newer than that news"
-
-
-def test_what_is_not_wanted_any_more_ends_it(shared: tuple[Sync, Paper, socket.socket], tmp_path: Path) -> None:
-    one = shared[0]
-    (tmp_path / WANTED).write_text(json.dumps(asdict(one._wanted)))
-    assert one._beat(0.0)
-    assert json.loads((tmp_path / STATUS).read_text())["told"] == 0
-    os.unlink(tmp_path / WANTED)
-    assert not one._beat(1.0)
-
-
-def test_connections_are_counted_by_tenant_and_ports_by_service(shared: tuple[Sync, Paper, socket.socket]) -> None:
-    table = shared[1]
-    table.entries = [connection(port=port) for port in range(3)] + [
-        connection("10.0.0.3", 9, TCP),
-        connection("10.1.0.3"),
-    ]
-    look(shared, 0)
-    status = shared[0].status
-    assert status.tenants == {"10.0.0.2": 3, "10.0.0.3": 1}, "the last is no tenant"
-    assert (status.ports, status.busiest) == (3, "192.0.2.200 towards 198.51.100.10 port 9000 (UDP)")
-
-
-def test_what_others_know_is_known_once_they_say_so(shared: tuple[Sync, Paper, socket.socket], tmp_path: Path) -> None:
-    one, table, lan = shared
-    (tmp_path / WANTED).write_text(json.dumps(asdict(one._wanted)))
-
-    def hear(kind: int, number: int) -> bool:
-        lan.send(sync._DATAGRAM.pack(b"bgpc", 1, kind, 0, number, b"somebody"))
-        one._hear()
-        one._beat(table.now_s)
-        return one.status.whole
-
-    here, begun, done = 1, 3, 4
-    assert not hear(here, 7), "who is there may not have been heard yet"
-    table.now_s = 4.0
-    assert not hear(done, 7), "of what was told before we were there"
-    assert not hear(begun, 7)
-    assert hear(done, 7)
-    assert not hear(here, 9), "something was said that did not come"
-    assert not hear(begun, 9)
-    assert not hear(here, 10), "and again, of what is just being told"
-    assert not hear(done, 10)
-    assert one.status.lost == 2
-
-
-def test_a_question_is_asked_until_it_is_answered(shared: tuple[Sync, Paper, socket.socket], tmp_path: Path) -> None:
-    one, table, lan = shared
-    (tmp_path / WANTED).write_text(json.dumps(asdict(one._wanted)))
-    lan.settimeout(0.01)
-    asked = 0
-    for second in range(1, 31):
-        table.now_s = float(second)
-        lan.send(sync._DATAGRAM.pack(b"bgpc", 1, 1, 0, 7, b"somebody"))
-        one._hear()
-        one._beat(table.now_s)
-        with suppress(TimeoutError):
-            while True:
-                asked += lan.recv(2000)[5] == 2
-    assert asked == 6, "each five seconds"
+    assert session.state(100.0) == "silent"
+    assert state_after(100.0, 99) == "syncing", "unknown frames are skipped"
+    assert state_after(100.0, Frame.RESYNC_DONE, channel.sent[Frame.RESYNC_REQUEST]) == "ok"
+    session.keep_alive(101.0)
+    assert state_after(104.0, Frame.PING) == "lagging"
+    assert state_after(104.0, Frame.PONG) == "lagging"
+    session.keep_alive(105.0)
+    assert state_after(105.1, Frame.PONG) == "ok"
+    session.keep_alive(106.0)
+    assert state_after(120.0, Frame.PING) == "lagging"
+    with pytest.raises(TimeoutError, match="behind"):
+        session.keep_alive(120.0)

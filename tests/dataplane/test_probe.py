@@ -65,7 +65,7 @@ async def well(prober: Prober, wire: Wire, clock: VirtualClock, told: list[Probe
         wire.asked.clear()
         wire.readable()
         clock._now += INTERVAL_MS / 1000
-        prober._beat()
+        prober._tick()
     assert told[-1].judgement.settled and told[-1].full_size == "passing"
     wire.answers.extend(wire.asked)
     wire.readable()
@@ -79,7 +79,7 @@ async def test_after_standing_still_all_answers_are_taken_in_first(wire: Wire) -
     await well(prober, wire, clock, told)
     for _ in range(3):
         clock._now += INTERVAL_MS / 1000
-        prober._beat()
+        prober._tick()
     wire.answers.extend(wire.asked)
     clock._now += 5 * INTERVAL_MS / 1000
     state = prober.evaluate()
@@ -92,7 +92,7 @@ async def test_who_heard_of_a_doubt_hears_that_it_is_over(wire: Wire) -> None:
     prober = a_prober(clock, told.append)
     await well(prober, wire, clock, told)
     clock._now += INTERVAL_MS / 1000
-    prober._beat()
+    prober._tick()
     clock._now += INTERVAL_MS / 2000
     assert prober.evaluate().word == "doubtful", "its answer is due, and somebody asked just then"
     before = len(told)

@@ -1,6 +1,7 @@
 """The probe's judgement, instant by instant."""
 
 from collections.abc import Callable
+from random import Random
 
 import pytest
 from hypothesis import example, given
@@ -34,7 +35,7 @@ def test_nothing_is_known_before_the_first_is_due() -> None:
 def test_two_due_without_an_answer_are_failing() -> None:
     window = answered(10)
     first = window.sent(11, 0.500)
-    assert first == pytest.approx(0.505)
+    assert first == pytest.approx(0.506)
     assert window.evaluate(0.5049).word == "passing"
     assert window.evaluate(first).word == "doubtful"
     second = window.sent(12, 0.550)
@@ -74,51 +75,66 @@ def test_an_answer_out_of_order_is_enough() -> None:
     assert window.evaluate(0.556).word == "passing"
 
 
-@pytest.mark.parametrize(("round_trip", "patience"), [(0.0005, 0.005), (0.002, 0.008), (0.040, INTERVAL)])
-def test_patience_is_four_round_trips_within_bounds(round_trip: float, patience: float) -> None:
-    window = ProbeWindow(INTERVAL)
-    for n in range(60):
-        window.sent(n, n * INTERVAL)
-        window.answered(n, n * INTERVAL + round_trip)
-    assert window.sent(60, 3.0) - 3.0 == pytest.approx(patience)
+def play(round_trip, count, cut=10**9, lost=lambda n: False):
+    """Results, sampled every 5 ms, of a path on which probe `n` takes `round_trip(n)` and order is kept."""
+    window, events, last = ProbeWindow(INTERVAL, 1.0), [], 0.0
+    for n in range(count):
+        events.append((n * INTERVAL, "sent", n))
+        if n < cut and not lost(n):
+            last = max(last + 1e-6, n * INTERVAL + round_trip(n))
+            events.append((last, "answered", n))
+    events += [(tick * 0.005, "evaluate", None) for tick in range(count * 10)]
+    results = []
+    for now, what, n in sorted(events, key=lambda event: event[0]):
+        if n is None:
+            results.append((now, window.evaluate(now)))
+        else:
+            getattr(window, what)(n, now)
+    return window, results
 
 
-def test_one_late_answer_does_not_double_the_patience() -> None:
-    window = ProbeWindow(INTERVAL)
-    for n in range(60):
-        window.sent(n, n * INTERVAL)
-        window.answered(n, n * INTERVAL + (0.002 if n < 59 else 0.015))
-    assert 0.009 < window.sent(60, 3.0) - 3.0 < 0.016
+@pytest.mark.parametrize("round_trip", [0.001, 0.04, 0.07, 0.16, 0.3, 0.9])
+def test_detection_does_not_depend_on_the_round_trip(round_trip):
+    random, jitter = Random(1), min(round_trip / 10, 0.03)
+    _, results = play(lambda n: round_trip + random.uniform(-jitter, jitter), 440, cut=400)
+    failed_at, result = next((now, r) for now, r in results if r.word == "failing")
+    assert result.last_answered_s > 399 * INTERVAL, "never before the cut"
+    assert 2 * INTERVAL < failed_at - result.last_answered_s < 3 * INTERVAL + 0.006
+    assert all(r.settled for now, r in results if 4 < now < failed_at)
+    assert result.round_trip_s == pytest.approx(round_trip, rel=0.1)
+    assert jitter / 3 < result.jitter_s < jitter
+    assert result.loss == 0
 
 
-def test_settled_after_fifty_in_a_row_and_not_after_a_miss() -> None:
-    window = answered(PROBE_SETTLED_AFTER - 1)
-    now = PROBE_SETTLED_AFTER * INTERVAL
-    assert not window.evaluate(now).settled
-    window.sent(PROBE_SETTLED_AFTER, now)
-    assert not window.evaluate(now).settled, "it may still be lost"
-    window.answered(PROBE_SETTLED_AFTER, now + ROUND_TRIP)
-    assert window.evaluate(now + ROUND_TRIP).settled
-    sent = now + INTERVAL
-    due = window.sent(PROBE_SETTLED_AFTER + 1, sent)
-    assert window.evaluate(due).settled, "it may still come"
-    assert not window.evaluate(sent + INTERVAL).settled
+def test_a_growing_queue_is_seen_and_is_no_failure():
+    window, results = play(lambda n: 0.01 + min(max(n - 100, 0) * 0.04, 1.0), 200)
+    assert not any(r.word == "failing" for _, r in results)
+    assert window.delay.queued_at_s > 9
 
 
-def test_a_late_answer_unsettles_nothing_and_a_lost_one_for_fifty_questions() -> None:
-    window = answered(PROBE_SETTLED_AFTER)
-    late, lost = PROBE_SETTLED_AFTER * INTERVAL, (PROBE_SETTLED_AFTER + 1) * INTERVAL
-    due = window.sent(PROBE_SETTLED_AFTER + 1, late)
-    assert (window.evaluate(due).word, window.evaluate(due).settled) == ("doubtful", True)
-    window.answered(PROBE_SETTLED_AFTER + 1, due + 0.01)
-    window.sent(PROBE_SETTLED_AFTER + 2, lost)
-    assert window.evaluate(lost + ROUND_TRIP).settled
-    for n in range(2, PROBE_SETTLED_AFTER + 2):
-        now = late + n * INTERVAL
-        assert not window.evaluate(now).settled, n
-        window.sent(PROBE_SETTLED_AFTER + 1 + n, now)
-        window.answered(PROBE_SETTLED_AFTER + 1 + n, now + ROUND_TRIP)
-    assert window.evaluate(now + ROUND_TRIP).settled
+def test_a_burst_of_late_replies_is_no_queue():
+    window, _ = play(lambda n: 0.5 if n == 100 else 0.001, 200)
+    assert window.delay.queued_at_s < 0
+
+
+def test_a_stall_of_this_process_does_not_lengthen_the_timeout():
+    window = answered(10)
+    window.sent(11, 0.5)
+    window.sent(12, 5.0)
+    window.answered(11, 5.0)
+    assert window.sent(13, 5.05) == pytest.approx(5.056)
+
+
+def test_occasional_loss_leaves_a_path_settled():
+    _, results = play(lambda n: 0.02, 600, lost=lambda n: n % 40 == 39)
+    assert all(r.settled for now, r in results if now > 3)
+    assert results[-1][1].loss == pytest.approx(1 / 40, rel=0.3)
+
+
+def test_a_path_settles_fifty_replies_after_an_outage():
+    _, results = play(lambda n: 0.001, 200, lost=lambda n: 100 <= n < 105)
+    settled_at = next(now for now, r in results if now > 103 * INTERVAL and r.settled)
+    assert settled_at == pytest.approx((104 + PROBE_SETTLED_AFTER) * INTERVAL, abs=0.01)
 
 
 def test_what_is_failing_is_not_settled_also_before_anything_is_lost() -> None:
@@ -224,7 +240,10 @@ def test_word_and_counts_agree_with_a_plain_reading(runs: list[tuple[bool, int]]
     run = next((n for n, outcome in enumerate(reversed(outcomes)) if outcome != outcomes[-1]), len(outcomes))
     assert judgement.missed == (0 if outcomes[-1] else min(run, WINDOW))
     assert judgement.good == (min(run, PROBE_SETTLED_AFTER) if outcomes[-1] else 0)
-    assert judgement.settled == (outcomes[-1] and run >= PROBE_SETTLED_AFTER)
+    if outcomes[-1] and run >= WINDOW + PROBE_SETTLED_AFTER:
+        assert judgement.settled
+    if expected == "failing" or sum(outcomes) < PROBE_SETTLED_AFTER:
+        assert not judgement.settled
 
 
 @given(st.floats(0, 1e7), st.floats(0, 0.999), st.sampled_from((0.02, 0.05, 0.3)))

@@ -54,7 +54,7 @@ async def test_input_and_output_pass(folder: Path) -> None:
 
 async def test_what_does_not_end_is_killed_and_raised(folder: Path) -> None:
     script(folder, "nft", f"echo $$ > {folder}/pid; while :; do read x < {folder}/pid; done")
-    with pytest.raises(KernelTimeout, match="read back"):
+    with pytest.raises(KernelTimeout, match="may still have been applied"):
         await programs.run("nft", deadline_s=0.3)
     assert not os.path.exists(f"/proc/{(folder / 'pid').read_text().strip()}")  # noqa: ASYNC240
 

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from dataplane.rtnetlink.segments import RTA_ENCAP, RTA_ENCAP_TYPE, decode, encode
+from dataplane.rtnetlink.srv6 import RTA_ENCAP, RTA_ENCAP_TYPE, decode, encode
 
 
 def attributes(text: str) -> dict[int, bytes]:
@@ -27,7 +27,7 @@ def test_it_is_read_as_it_was_written(text: str) -> None:
 def test_what_we_never_make_is_told_from_ours() -> None:
     assert decode({}) is None
     assert decode({RTA_ENCAP_TYPE: struct.pack("=H", 1)}) == "other"
-    with pytest.raises(ValueError, match="no encapsulation"):
+    with pytest.raises(ValueError, match="not a supported encapsulation"):
         encode("mpls 100")
 
 

@@ -35,6 +35,12 @@ class Page:
         """Bodies of fenced blocks in that language."""
         return [match["body"] for match in _FENCE.finditer(self.text) if match["language"] == language]
 
+    def section(self, title: str) -> "Page":
+        """The text under this heading, up to the next heading of the same or a higher level."""
+        (heading,) = re.finditer(rf"^(##+) {re.escape(title)}$", self.text, re.MULTILINE)
+        rest = self.text[heading.end() :]
+        return Page(self.name, re.split(rf"^#{{2,{len(heading[1])}}} ", rest, flags=re.MULTILINE)[0])
+
     def spans(self) -> list[str]:
         """Code within the prose."""
         return _SPAN.findall(self.prose)
@@ -54,7 +60,11 @@ class Page:
         return {re.sub(r"[^\w\- ]", "", text).replace(" ", "-") for text in words}
 
 
+def read_page(name: str) -> Page:
+    return Page(name, (REPOSITORY / name).read_text(encoding="utf-8"))
+
+
 def pages() -> list[Page]:
     """All of them."""
     files = [REPOSITORY / name for name in TOP] + sorted((REPOSITORY / "docs").rglob("*.md"))
-    return [Page(path.relative_to(REPOSITORY).as_posix(), path.read_text(encoding="utf-8")) for path in files]
+    return [read_page(path.relative_to(REPOSITORY).as_posix()) for path in files]

@@ -47,7 +47,9 @@ def fault(words: list[str]) -> str:
     return ""
 
 
-@pytest.mark.parametrize("page", [page for page in ALL if page.name != "docs/cli.md"], ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page", [page for page in ALL if page.name != "docs/reference/cli.md"], ids=lambda page: page.name
+)
 def test_commands_exist(page: Page) -> None:
     found = {" ".join(words): fault(words) for code in page.commands() for words in calls(code)}
     assert {call: wrong for call, wrong in found.items() if wrong} == {}

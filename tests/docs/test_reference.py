@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.intent.reading import read_intent
+from orchestrator.intent.loader import read_intent
 from tests.docs.pages import REPOSITORY, Page, pages
 
 SCRIPTS = sorted((REPOSITORY / "docs").glob("generate_*.py"))

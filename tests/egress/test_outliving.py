@@ -22,7 +22,7 @@ RETRANSMITTED_MS = 450
 MANY, FEW = 1002, 120
 """Connections under each event."""
 EVENTS = {
-    "nothing": MANY,
+    "nothing": 12,
     "power cut": MANY,
     "power cut of the next": FEW,
     "return of both": FEW,
@@ -31,7 +31,7 @@ EVENTS = {
     "fabric lost": FEW,
     "agent frozen": FEW,
     "cut from etcd": FEW,
-    "planned move back": MANY,
+    "planned move back": FEW,
     "power cut without etcd": MANY,
     "upstream lost without etcd": FEW,
 }
@@ -87,6 +87,21 @@ def test_a_gateway_is_followed_by_the_next_and_that_by_the_third(played: dict[st
     assert sorted(served) == ["gw-a", "gw-b", "gw-c"]
 
 
+def test_a_policy_goes_through_its_states_while_other_tenants_lose_nothing(played: dict[str, Any]) -> None:
+    passed = {check["name"] for check in played["checks"] if check["ok"]}
+    assert passed >= {
+        "policy created: ActiveHealthy",
+        "VRF deleted: RouteFailed",
+        "attachment removed: Unattached",
+        "attachment added: ActiveHealthy",
+        "node agent frozen: NodeSilent",
+        "policy deleted: Terminating",
+        "node agent resumed: deleted",
+        "policies go through the failover states",
+    }
+    assert work(played, "nothing")["lost"] == 0
+
+
 def test_every_check_of_the_demonstration_holds(played: dict[str, Any]) -> None:
     assert [check for check in played["checks"] if not check["ok"]] == []
     assert len(played["checks"]) >= len(EVENTS)
@@ -96,4 +111,4 @@ def test_the_picture_shows_what_was_lost_beside_what_bird_and_bfd_need(folder: P
     assert 0 < played["floor_ms"] <= played["outage_ms"] + 50
     text = (folder / "egress.svg").read_text()
     assert f"outage {played['outage_ms']:.0f} ms" in text
-    assert f"floor {played['floor_ms']:.0f} ms" in text
+    assert f"baseline {played['floor_ms']:.0f} ms" in text

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from bgplb_lab import usermode
 
+from tests.compat.releases import PREVIOUS, install
 from tests.lab.versions import other_version
 from tests.pinned import pinned
 
@@ -15,8 +16,7 @@ WITHIN_S = 1200.0
 
 
 def test_no_tenant_loses_a_packet_in_an_upgrade_or_downgrade(tmp_path: Path) -> None:
-    if not usermode.has_srv6():
-        pinned(usermode.KERNEL)
+    pinned(usermode.KERNEL)
     record = tmp_path / "results" / "upgrade.json"
     argv = (sys.executable, "-m", "tests.egress.upgrading", other_version(tmp_path / "other"), str(record))
     assert usermode.run(argv, record.parent, print, WITHIN_S) == 0
@@ -24,3 +24,9 @@ def test_no_tenant_loses_a_packet_in_an_upgrade_or_downgrade(tmp_path: Path) -> 
     for way in (there, back):
         assert way["probes"] > 1000
         assert (way["missed"], way["lost"], way["reset"], way["hung"]) == (0, 0, 0, 0), way
+
+
+def test_a_compute_node_on_the_previous_release_keeps_its_routes(tmp_path: Path) -> None:
+    pinned(usermode.KERNEL)
+    argv = (sys.executable, "-m", "tests.egress.mixed_versions", install(PREVIOUS, tmp_path / "other"))
+    assert usermode.run(argv, tmp_path / "results", print, WITHIN_S) == 0

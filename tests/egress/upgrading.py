@@ -10,12 +10,14 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from bgplb_lab import egress, egress_cut, observe
-from bgplb_lab.egress import FEW, SETTLE_S
+from bgplb_lab import observe
+from bgplb_lab.demo import standing
+from bgplb_lab.egress import demo as egress
+from bgplb_lab.egress import power_cut
+from bgplb_lab.egress.demo import FEW, SETTLE_S
+from bgplb_lab.egress.workload import working
 from bgplb_lab.lab import Lab
-from bgplb_lab.scenario import standing
 from bgplb_lab.topology import OWN_PROGRAMS
-from bgplb_lab.work import working
 
 from tests.lab.versions import change_all, in_order
 
@@ -34,7 +36,7 @@ def main(other: str, record: Path) -> None:
         observe.wait_settled(lab, SETTLE_S)
         for bgplb, machines in ((OWN_PROGRAMS.bgplb, in_order(lab)), (other, in_order(lab)[::-1])):
             with working(lab, FEW) as finish:
-                prober = egress_cut.probing(lab)
+                prober = power_cut.probing(lab)
                 change_all(lab, bgplb, machines)
                 run = prober.stop()
                 work = finish(bgplb, ", ".join(observe.steering(lab).routes))

@@ -18,7 +18,7 @@ from fsm.desired import (
 )
 from fsm.records import EdgePool, Identity, NodePool, Plan, PoolRecord, Tunnel
 from fsm.types import PoolState
-from orchestrator.agents.edge_state import probe_source, probe_source_ipv6
+from orchestrator.agents.edge.state import probe_source, probe_source_ipv6
 from tests.fsm.test_table import record_in
 from tests.fsm.world import PREFIXES, ModelWorld
 
@@ -161,7 +161,7 @@ def test_slots_do_not_depend_on_the_order_of_those_known() -> None:
 def test_slots_run_out() -> None:
     full = [f"gw-{n}" for n in range(MAX_GATEWAYS)]
     assert sorted(allocate({}, full, MAX_GATEWAYS).values()) == list(range(255))
-    with pytest.raises(ValueError, match=r"more than 255 are named.*gw-late"):
+    with pytest.raises(ValueError, match=r"more than 255 are listed.*gw-late"):
         allocate({}, [*full, "gw-late"], MAX_GATEWAYS)
 
 

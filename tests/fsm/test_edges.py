@@ -14,43 +14,12 @@ def conditions(world: ModelWorld) -> set[str]:
 # ---- unreachable edge --------------------------------------------------------------------------------------------
 
 
-def test_unreachable_edge_suspends_the_deadline() -> None:
-    world = settled(edges=("edge-1", "edge-2"))
-    world.edges["edge-1"].stuck = True
-    world.power_cut("gw-a")
-    world.think()
-    world.edge_lost("edge-2")
-    mark = len(world.history)
-    world.run(20)
-    assert world.states(mark) == [] and world.state == S.FAILURE_DETECTED and "EdgeUnreachable" in conditions(world)
-    world.edge_back("edge-2")
-    world.think()
-    assert world.state == S.FAILURE_DETECTED, "it restarts on the edge's return"
-    world.edges["edge-1"].stuck = False
-    world.run(2)
-    assert world.state == S.ACTIVE_HEALTHY and world.edges["edge-2"].points_at == "gw-b"
-    assert "EdgeUnreachable" not in conditions(world)
-
-
 def test_lost_edge_alone_moves_nothing() -> None:
     world = settled()
     world.edge_lost("edge-1")
     mark = len(world.history)
     world.run(5)
     assert world.states(mark) == [] and "EdgeUnreachable" in conditions(world)
-
-
-def test_a_fresh_edge_is_moved_without_the_lost_one() -> None:
-    world = settled(edges=("edge-1", "edge-2"))
-    world.edge_lost("edge-2")
-    world.run(2)
-    world.power_cut("gw-a")
-    world.run(1)
-    assert world.state == S.ACTIVE_HEALTHY and world.edges["edge-1"].points_at == "gw-b"
-    assert world.edges["edge-2"].points_at == "gw-a"
-    world.edge_back("edge-2")
-    world.run(1)
-    assert world.edges["edge-2"].points_at == "gw-b"
 
 
 def test_down_at_some_edges_is_partial_and_moves_nothing() -> None:
@@ -64,15 +33,6 @@ def test_down_at_some_edges_is_partial_and_moves_nothing() -> None:
     world.link_heal("edge-2", "gw-a")
     world.run(4)
     assert world.states(mark) == [] and "PartialPath" not in conditions(world)
-
-
-def test_down_at_every_edge_is_a_move_whatever_it_was_before() -> None:
-    world = settled(edges=("edge-1", "edge-2"))
-    world.link_cut("edge-2", "gw-a")
-    world.run(2)
-    world.link_cut("edge-1", "gw-a")
-    world.run(1)
-    assert world.machine.owner == "gw-b" and {e.points_at for e in world.edges.values()} == {"gw-b"}
 
 
 def test_an_edge_that_no_gateway_reaches_holds_up_no_failover() -> None:

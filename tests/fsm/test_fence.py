@@ -145,7 +145,7 @@ def test_a_plan_carried_out_is_the_newest_command() -> None:
     twice = execute(after, "web")
     assert twice.pools["web"].command == EdgePool(WEB.prefixes, "gw-c", 7)
     assert twice.pools["web"].carried_out == CHAIN
-    with pytest.raises(ValueError, match="no plan stands on epoch 7"):
+    with pytest.raises(ValueError, match="no failover plan is based on epoch 7"):
         execute(twice, "web")
 
 
@@ -164,13 +164,13 @@ def test_what_was_carried_out_is_remembered_over_commands_and_never_more_than_a_
 
 @pytest.mark.parametrize("plan", [(), (Plan("gw-b", 6, 4),), (Plan("gw-c", 7, 6),)], ids=["none", "below", "above"])
 def test_a_plan_on_another_number_is_not_carried_out(plan: tuple[Plan, ...]) -> None:
-    with pytest.raises(ValueError, match="no plan stands on epoch 5"):
+    with pytest.raises(ValueError, match="no failover plan is based on epoch 5"):
         execute(taken(FenceState(), "web", replace(WEB, plan=plan), 100), "web")
 
 
 def test_a_plan_is_not_carried_out_where_another_pool_took_the_prefix() -> None:
     state = taken(ARMED, "mail", EdgePool(("192.0.2.0/24",), "gw-a", 9), 101)
-    with pytest.raises(ValueError, match="another one has its prefixes under epoch 9"):
+    with pytest.raises(ValueError, match="another pool took its prefixes under epoch 9"):
         execute(state, "web")
 
 
@@ -223,7 +223,7 @@ def test_the_leaders_word_for_the_same_number_ends_it() -> None:
     """Adopted, or decided at the same time: same number, same target, later revision."""
     after = taken(execute(ARMED, "web"), "web", EdgePool(WEB.prefixes, "gw-b", 6), 150)
     assert after.pools["web"].executed is False and after.pools["web"].command.owner == "gw-b"
-    with pytest.raises(ValueError, match="no plan stands on epoch 6"):
+    with pytest.raises(ValueError, match="no failover plan is based on epoch 6"):
         execute(after, "web")
 
 
@@ -327,4 +327,4 @@ def test_plans_are_carried_out_together_and_one_that_is_refused_keeps_none_back(
     assert after.pools["a"].executed and after.pools["a"].command.owner == "gw-b"
     assert after.pools["a"].command.plan == (Plan("gw-c", 7, 4),), "the rest of the chain stays armed"
     assert "under epoch 9" in reasons["b"] and after.pools["b"] == state.pools["b"]
-    assert "no plan stands on epoch 3" in reasons["c"] and after.pools["c"] == state.pools["c"]
+    assert "no failover plan is based on epoch 3" in reasons["c"] and after.pools["c"] == state.pools["c"]

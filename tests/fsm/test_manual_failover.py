@@ -8,7 +8,7 @@ from fsm.places import MachineId, MachinePlace
 from fsm.records import Request
 from fsm.types import PoolState
 from orchestrator.leader.requests import decide
-from orchestrator.store.knowledge import Knowledge
+from orchestrator.store.cache import Knowledge
 from tests.fsm.world import ModelWorld, settled
 from tests.leader.model import KEYS
 
@@ -118,7 +118,7 @@ def test_a_drill_says_why_it_does_not_take_place() -> None:
     known = Knowledge(KEYS, 1.0)
     known.committed([Write(MachinePlace("pool", world.machine.name), world.machine)], 1)
     answer = decide(Request("r1", "gateway-silence", "gw-a"), known, {})
-    assert (answer.accepted, "moves by order only (failover: Manual)" in answer.answer) == (False, True)
+    assert (answer.accepted, "has no automatic failover (failover: Manual)" in answer.answer) == (False, True)
 
 
 def test_an_orderly_shutdown_moves_it() -> None:

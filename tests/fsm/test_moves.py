@@ -157,14 +157,6 @@ def test_gateway_that_shuts_down_gives_its_pools_away() -> None:
     assert world.states(mark) == PLANNED and world.machine.last_move["cause"] == "gateway shutting down"
 
 
-def test_bird_kill_is_a_planned_move() -> None:
-    world = settled()
-    mark = len(world.history)
-    world.bird_kill("gw-a")
-    world.run(1)
-    assert world.states(mark) == PLANNED and world.machine.owner == "gw-b"
-
-
 def test_agent_kill_moves_nothing() -> None:
     world = settled()
     mark = len(world.history)

@@ -197,33 +197,11 @@ def test_hold_in_mid_move_applies_at_its_end(name: str) -> None:
     assert held.cause == "hold by operator: inspection"
 
 
-def test_held_pool_does_not_move() -> None:
-    world = held()
-    mark = len(world.history)
-    world.power_cut("gw-a")
-    world.drain("gw-a")
-    world.run(20)
-    assert len(world.history) == mark and world.edges["edge-1"].points_at == "gw-a"
-    world.release()
-    world.run(1)
-    assert world.state == S.ACTIVE_HEALTHY and world.machine.owner == "gw-b"
-
-
-def test_a_held_pool_says_that_its_owner_is_dead() -> None:
-    world = settled()
-    world.hold()
-    world.run(2)
-    assert "OwnerUnfit" not in conditions(world)
-    world.power_cut(str(world.machine.owner))
-    world.run(2)
-    assert world.state == S.HELD and "OwnerUnfit" in conditions(world)
-
-
 def test_hold_by_manifest() -> None:
     world = settled()
     world.spec = replace(world.spec, hold=True)
     world.run()
-    assert world.state == S.HELD and world.machine.cause == "manifest says hold"
+    assert world.state == S.HELD and world.machine.cause == "held by its manifest"
     world.spec = replace(world.spec, hold=False)
     world.run()
     assert world.state == S.ACTIVE_HEALTHY

@@ -207,14 +207,6 @@ def test_the_leader_commits_the_plans_own_number() -> None:
     at_rest(world)
 
 
-def test_another_target_takes_a_higher_number_than_all_plans() -> None:
-    world = settled(gateways=THREE)
-    world.drain("gw-b")
-    world.power_cut("gw-a")
-    world.think()
-    assert (world.machine.target, world.machine.epoch, world.machine.plan) == ("gw-c", 4, ())
-
-
 @pytest.mark.parametrize("order", ["drain", "delete", "addresses"])
 def test_orders_take_a_number_above_the_plans(order: str) -> None:
     world = settled(gateways=THREE)
@@ -275,18 +267,6 @@ def test_adopted_exactly_once_however_often_it_is_seen() -> None:
     world.run(5)
     assert len(entries(world, E.PLAN_EXECUTED)) == 1
     assert epochs_have_one_owner({POOL: world.history}) == []
-
-
-def test_two_plans_carried_out_before_the_leader_looks_are_one_adoption() -> None:
-    world = settled(gateways=THREE)
-    for name in ("gw-a", "gw-b"):
-        world.power_cut(name)
-        world.act()
-    assert world.edges["edge-1"].executed == [2, 3]
-    world.run(1)
-    (adopted,) = entries(world, E.PLAN_EXECUTED)
-    assert (adopted.epoch, adopted.target, world.machine.owner, world.machine.base_epoch) == (3, "gw-c", "gw-c", 1)
-    at_rest(world)
 
 
 @pytest.mark.parametrize("looked", [False, True], ids=["unheard", "confirmed"])

@@ -43,7 +43,7 @@ def test_an_inner_address_tells_its_number(block: str, data: st.DataObject) -> N
         ("2001:db8::1/128", "32 to 112 bits"),
         ("::ffff:192.0.0.0/112", "can be a segment"),
         ("fe80::/64", "can be a segment"),
-        ("fe80::%eth0/64", "one machine only"),
+        ("fe80::%eth0/64", "zone ID"),
         ("192.0.2.0/24", "an IPv6 prefix"),
         ("nonsense", "does not appear"),
     ],
@@ -60,9 +60,9 @@ def test_a_function_out_of_range_is_refused(function: int) -> None:
 
 
 def test_a_segment_of_another_locator_is_refused() -> None:
-    with pytest.raises(ValueError, match="no segment of"):
+    with pytest.raises(ValueError, match="not a segment of"):
         segments.function_of("2001:db8:1::/48", segments.sid("2001:db8:2::/48", 7))
-    with pytest.raises(ValueError, match="no inner address of"):
+    with pytest.raises(ValueError, match="not an inner address of"):
         segments.number_of("100.64.0.0/18", "100.64.64.1")
     with pytest.raises(ValueError, match="no inner address number"):
         segments.inner_address("10.0.0.0/30", 2)

@@ -18,7 +18,7 @@ from typing import Any
 import trustme
 import yaml
 
-from tests.contract.store.cluster import EtcdCluster, free_ports
+from tests.contract.store.cluster import EtcdCluster, free_ports, need_etcd
 from tests.freezing import freeze
 from tests.pinned import pinned
 from tests.style.sources import REPOSITORY
@@ -45,7 +45,8 @@ class ControlPlane:
         self._kubectl = pinned("kubectl")
         pinned("kube-apiserver")
         self._running: dict[str, subprocess.Popen[bytes]] = {}
-        etcd = (*inside, pinned("etcd"))
+        need_etcd()
+        etcd = (*inside, "etcd")
         self._etcd = EtcdCluster(1, ("--unsafe-no-fsync", "--quota-backend-bytes=4294967296"), command=etcd)
         self.folder = self._etcd.folder
         port, self._controllers_port = free_ports(2)
@@ -240,12 +241,12 @@ class ControlPlane:
             self.apply(*(each for each in found if each and each["kind"] == kind))
         self.kubectl("wait", "--for=condition=Established", "--timeout=60s", "crd", "--all")
 
-    def start_metallb(self) -> None:
-        """Start its controller, which gives Services of the class `metallb.io/metallb` their addresses."""
+    def start_metallb(self, lb_class: str = "metallb.io/metallb") -> None:
+        """Start its controller, which gives Services of this class their addresses; MetalLB's default is none."""
         config = self.account_kubeconfig("metallb-system", "controller")
         self._run(
             "metallb-controller", f"-kubeconfig={config}", "-namespace=metallb-system", "-webhook-mode=disabled",
-            "-disable-cert-rotation", "-lb-class=metallb.io/metallb", f"-port={free_ports(1)[0]}",
+            "-disable-cert-rotation", f"-lb-class={lb_class}", f"-port={free_ports(1)[0]}",
         )  # fmt: skip
 
     def get(self, *words: str) -> Any:

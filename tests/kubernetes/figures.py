@@ -6,6 +6,7 @@ A real API server, etcd and orchestrators as processes, agents of paper, and no 
 import argparse
 import asyncio
 import json
+import os
 import re
 import statistics
 import subprocess
@@ -22,9 +23,10 @@ import yaml
 from msgspec.json import Decoder
 
 from orchestrator.kube.client import Api
-from orchestrator.kube.follow import Followed
-from orchestrator.kube.shapes import GROUPS, POLICIES, POOLS, SERVICES, WAYS_OUT, Json, Object, Resource
-from orchestrator.kube.tenants import POOL_ANNOTATION
+from orchestrator.kube.crds import KINDS, definition
+from orchestrator.kube.informer import Followed
+from orchestrator.kube.resources import GROUPS, POLICIES, POOLS, SERVICES, WAYS_OUT, Object, Resource
+from orchestrator.kube.service import POOL_ANNOTATION
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
@@ -41,6 +43,8 @@ GROUP = {
 }
 OURS = replace(SERVICES, namespace="default")
 LEAVE = replace(POLICIES, namespace="default")
+BASELINE_GROUP = "baseline.example.net"
+BASELINE = replace(LEAVE, api_version=f"{BASELINE_GROUP}/v1alpha1")
 AT_ONCE = 16
 LIMIT_S = 600.0
 
@@ -218,65 +222,66 @@ async def measure(stage: Stage, pools: int, services: int, rest_s: float) -> Asy
     yield "memory of the next leader", f"{stage.memory_mb('orch-2'):.0f} MB", "< 300 MB"
 
 
-def served_by(gateway: str) -> Json:
-    """The status of a policy, as large as the one that it gets from an orchestrator."""
-    times = {"lastTransitionTime": "2026-01-01T00:00:00Z", "observedGeneration": 1}
-    accepted = {"type": "Accepted", "status": "True", "reason": "GatewayNodesRegistered"}
-    ready = {"type": "Ready", "status": "False", "reason": "NoAttachment"}
-    conditions = [condition | times | {"message": "x" * 60} for condition in (accepted, ready)]
-    return {"observedGeneration": 1, "servingGatewayNode": gateway, "conditions": conditions}
+async def tenants(stage: Stage, count: int, rounds: int) -> AsyncIterator[tuple[str, str, str]]:
+    """Time the status updates of `count` policies after a failover, alternating with the same writes sent directly.
 
+    The baseline writes to a copy of the CRD in another API group, which the leader ignores. Both sides have the same
+    status and field managers, and end when a watch has delivered the last update.
+    """
 
-async def tenants(stage: Stage, count: int) -> AsyncIterator[tuple[str, str, str]]:
-    """A gateway dies that lets so many policies out: until their status is right, and what the server alone needs."""
+    async def create(resource: Resource, number: int) -> None:
+        await stage.apply(resource, f"tenant-{number}", spec={"vpcRef": f"vpc-{number}", "vpcAttachmentRef": "lan"})
 
-    async def policy(number: int) -> None:
-        await stage.apply(LEAVE, f"tenant-{number}", spec={"vpcRef": f"vpc-{number}", "vpcAttachmentRef": "lan"})
+    async def copy_status(number: int) -> None:
+        name = f"tenant-{number}"
+        head = {"apiVersion": BASELINE.api_version, "kind": BASELINE.kind, "metadata": {"name": name}}
+        status = product.objects["default", name].status
+        await stage.api.apply(f"{BASELINE.path}/{name}/status", head | {"status": status})
 
-    async def told(number: int, serving: str) -> None:
-        await stage.apply(LEAVE, f"tenant-{number}", "status", status=served_by(serving))
+    async def timed(action: Awaitable[None], watch: Followed[Object], gateway: str) -> float:
+        async def done() -> bool:
+            return sum(each.status.get("servingGatewayNode") == gateway for each in watch.objects.values()) == count
 
-    await many(count, policy)
-    floor_s = []
-    for serving in ("gw-x", "gw-y", "gw-z"):
         begin = time.monotonic()
-        await many(count, partial(told, serving=serving))
-        floor_s.append(time.monotonic() - begin)
+        await action
+        await stage.until(done, f"all policies name {gateway}", 0.05)
+        return time.monotonic() - begin
+
+    crd = definition(next(kind for kind in KINDS if kind.name == POLICIES.kind), BASELINE_GROUP)
+    await stage.api.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", body=crd)
     stage.start("orch-1")
     await stage.apply(GROUPS, "group", spec=GROUP)
     spec = {"aggregate": "10.0.0.0/8", "addresses": ["10.0.0.1/32"], "gatewayRef": "group"}
     await stage.apply(POOLS, "out", spec=spec)
-    way = {"poolRef": "out", "egressSID": "2001:db8:50a1::/48"}
-    await stage.apply(WAYS_OUT, "one", spec=way)
-
-    followed = Followed(stage.api, LEAVE, Decoder(Object).decode, RealClock(), lambda _before, _now: None)
-    following = asyncio.create_task(followed.run())
-
-    async def all_by(gateway: str) -> bool:
-        objects = followed.objects.values()
-        return len(objects) == count and all(each.status.get("servingGatewayNode") == gateway for each in objects)
-
-    took_s, writes = list[float](), list[float]()
-    try:
-        for alive, dead in (("gw-a", "gw-b"), ("gw-b", "gw-a")) * 2:
-            await asyncio.sleep(5)
-            before = sum((await stage.calls()).values())
-            begin = time.monotonic()
-            await stage.crowd.cut(dead)
-            await stage.until(partial(all_by, alive), f"all policies name {alive}", 0.05)
-            took_s.append(time.monotonic() - begin)
-            await asyncio.sleep(2)
-            writes.append(sum((await stage.calls()).values()) - before)
-    finally:
-        following.cancel()
-        await asyncio.gather(following, return_exceptions=True)
-    floor, took = statistics.median(floor_s), statistics.median(took_s)
-    yield f"{count} writes of a policy's status by themselves, median of {len(floor_s)}", f"{floor:.1f} s", ""
-    yield (
-        f"the gateway of {count} policies dies, until the status of each names the next one, median of {len(took_s)}",
-        f"{took:.1f} s, {took / floor:.2f} times that, {statistics.median(writes):.0f} writes",
-        "",
+    await stage.apply(WAYS_OUT, "one", spec={"poolRef": "out", "egressSID": "2001:db8:50a1::/48"})
+    for resource in (LEAVE, BASELINE):
+        await many(count, partial(create, resource))
+    product, baseline = (
+        Followed(stage.api, each, Decoder(Object).decode, RealClock(), lambda *_: None) for each in (LEAVE, BASELINE)
     )
+    watches = [asyncio.create_task(each.run()) for each in (product, baseline)]
+    ratios = []
+    try:
+        await settled(stage, 1)
+        owner = stage.crowd.owners()["out"] or ""
+        await timed(many(count, copy_status), baseline, owner)
+        for number in range(1, rounds + 1):
+            dead, owner = owner, "gw-b" if owner == "gw-a" else "gw-a"
+            before = sum((await stage.calls()).values())
+            took_s = await timed(stage.crowd.cut(dead), product, owner)
+            await stage.crowd.cut()
+            await asyncio.sleep(2)  # the leader must be idle during the baseline
+            writes = sum((await stage.calls()).values()) - before
+            bare_s = await timed(many(count, copy_status), baseline, owner)
+            ratios.append(took_s / bare_s)
+            figure = f"{took_s:.1f} s, {writes:.0f} writes; baseline {bare_s:.1f} s; load {os.getloadavg()[0]:.1f}"
+            yield f"failover {number}", figure, ""
+    finally:
+        for watch in watches:
+            watch.cancel()
+        await asyncio.gather(*watches, return_exceptions=True)
+    figure = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    yield f"status of {count} policies after a failover, median ratio to the baseline", figure, "<= 1.5"
 
 
 @asynccontextmanager
@@ -311,11 +316,13 @@ async def main() -> None:
     parser.add_argument("--services", type=int, default=5000)
     parser.add_argument("--rest", type=float, default=60.0, help="seconds in which nothing may be written")
     parser.add_argument("--policies", type=int, default=0, help="measure a failover of so many policies, and only that")
+    parser.add_argument("--rounds", type=int, default=5, help="failovers to measure with --policies")
     wanted = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         async with staged(Path(folder)) as stage:
             everything = measure(stage, wanted.pools, wanted.services, wanted.rest)
-            async for what, figure, bar in tenants(stage, wanted.policies) if wanted.policies else everything:
+            policies = tenants(stage, wanted.policies, wanted.rounds)
+            async for what, figure, bar in policies if wanted.policies else everything:
                 print(f"{what}: {figure}" + (f" (wanted: {bar})" if bar else ""), flush=True)
 
 

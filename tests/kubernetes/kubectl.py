@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.shapes import (
+from orchestrator.kube.resources import (
     EVENTS,
     GROUPS,
     NAMESPACES,

@@ -99,7 +99,7 @@ def test_services_that_may_not_have_what_they_ask_for(guarded: ControlPlane) -> 
     assert refusal(guarded, service("adm-web", "adm-pool")) == ""
     assert refusal(guarded, service("adm-web", "adm-pool", "192.0.2.10")) == ""
     said = refusal(guarded, service("adm-web", "adm-pool", "192.0.2.10, 192.0.2.99"))
-    assert "addresses within 192.0.2.0/26 of EIPPool/adm-pool, unlike 192.0.2.99" in said
+    assert "must be within 192.0.2.0/26 of EIPPool/adm-pool; got 192.0.2.99" in said
     said = refusal(guarded, service("adm-db", "adm-pool"))
     assert "namespace adm-db may not use EIPPool/adm-pool; allowed: adm-web" in said
     assert refusal(guarded, service("adm-db", "", "198.51.100.1")) == "", "somebody else's Service"
@@ -113,7 +113,7 @@ def test_pools_for_labels_of_namespaces_and_services(guarded: ControlPlane) -> N
     guarded.apply(pool("adm-labels", "192.0.2.192/27", serviceAllocation=allocation))
     try:
         wanted = service("adm-db", "adm-labels")
-        eventually(lambda: "labels of the Service that EIPPool/adm-labels asks for" in refusal(guarded, wanted))
+        eventually(lambda: "serviceSelectors of EIPPool/adm-labels" in refusal(guarded, wanted))
         wanted["metadata"]["labels"] = {"tier": "front"}
         assert refusal(guarded, wanted) == ""
         wanted["metadata"]["namespace"] = "adm-web"
@@ -132,7 +132,7 @@ def test_a_reserved_address_is_for_one_service_only(guarded: ControlPlane) -> No
         wanted["metadata"]["name"] = "own"
         assert refusal(guarded, wanted) == ""
         wanted["metadata"]["annotations"] = {THEIRS: "adm-kept.reserved"}
-        assert "not a pool of reserved addresses" in refusal(guarded, wanted)
+        assert "must not name a pool of reserved addresses" in refusal(guarded, wanted)
     finally:
         guarded.kubectl("delete", "eip", "adm-kept")
 
@@ -167,8 +167,8 @@ def test_what_is_only_unwise_is_a_warning(guarded: ControlPlane) -> None:
     done = guarded.run("create", "--dry-run=server", "-f", "-", given=json.dumps(made))
     assert done.returncode == 0, done.stderr
     assert "Warning: " in done.stderr
-    assert "spec.externalTrafficPolicy: Cluster" in done.stderr
-    assert "spec.loadBalancerClass: the class that MetalLB was started with" in done.stderr
+    assert "spec.externalTrafficPolicy: should be Cluster" in done.stderr
+    assert "loadBalancerClass" not in done.stderr, "a default MetalLB has no class"
 
 
 OTHERS = {"matchExpressions": [{"key": "app.kubernetes.io/managed-by", "operator": "NotIn", "values": ["bgplb"]}]}
@@ -178,8 +178,8 @@ LABELLED = {"matchLabels": {"app.kubernetes.io/managed-by": "bgplb"}}
 @pytest.mark.parametrize(
     ("spec", "said"),
     [
-        ({}, "it would announce every pool, those of bgplb too"),
-        ({"ipAddressPools": ["adm-pool"]}, "EIPPool/adm-pool is announced by bgplb; leave it out here"),
+        ({}, "would announce every pool, including those of bgplb"),
+        ({"ipAddressPools": ["adm-pool"]}, "EIPPool/adm-pool is announced by bgplb; remove it from this advertisement"),
         ({"ipAddressPoolSelectors": [LABELLED]}, "EIPPool/adm-pool is announced by bgplb"),
         ({"ipAddressPools": ["theirs"]}, ""),
         ({"ipAddressPoolSelectors": [OTHERS]}, ""),

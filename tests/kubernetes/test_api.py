@@ -11,8 +11,9 @@ import pytest
 import yaml
 
 from orchestrator.config.problems import Problem, steps
-from orchestrator.intent.reading import read_intent
+from orchestrator.intent.loader import read_intent, read_objects
 from orchestrator.kube.crds import KINDS, model_schema
+from tests.config.forms import ADDRESSES, FORMS, with_addresses
 from tests.config.refusals import GROUPS, ONE
 from tests.config.texts import BOTH, EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane, Refused
@@ -64,10 +65,8 @@ OWN_WORDS = {
     "more than a slot can number": "spec.gateways: Too many: 256: must have at most 255 items",
 }
 """What a schema refuses before any rule of ours is asked."""
-ELSEWHERE = (
-    "unknown gateway reference", "tunnels over a pool", "probes over a pool", "node selector", "cluster-scoped"
-)  # fmt: skip
-"""What concerns other objects or the folder alone, and a namespace, which the server passes over."""
+ELSEWHERE = ("unknown gateway reference", "tunnels over a pool", "probes over a pool", "node selector")
+"""Errors that depend on other objects, or that apply only to a folder."""
 
 
 @pytest.mark.parametrize(("label", "text"), [case[:2] for case in (*ONE, *GROUPS)], ids=lambda value: value[:40])
@@ -81,6 +80,26 @@ def test_what_the_folder_refuses_is_refused_in_its_words(api: ControlPlane, labe
     else:
         assert len(told) == 1, told
         assert same(told[0], folder_says(made)[0]), f"{told[0]}\n{folder_says(made)[0]}"
+
+
+ACCEPTED = FORMS | {entry: with_addresses(entry) for entry in ADDRESSES}
+ACCEPTED["no aggregate"] = f"{EDGE_GATEWAY}---\n" + POOL.replace("  aggregate: 192.0.2.0/24\n", "")
+
+
+@pytest.mark.parametrize("form", ACCEPTED)
+def test_kubectl_and_a_folder_give_the_same_specs(api: ControlPlane, form: str) -> None:
+    stored = json.loads(api.kubectl("apply", "--dry-run=server", "-o", "json", "-f", "-", given=ACCEPTED[form]))
+    cluster = read_objects([("", each) for each in stored["items"] if each["kind"] in PLURALS])
+    folder = read_intent({"all.yaml": ACCEPTED[form].encode()}, "folder")
+    assert len(folder.pools) == 1
+    assert (cluster.pools, cluster.edge_gateways) == (folder.pools, folder.edge_gateways)
+
+
+@pytest.mark.parametrize("entries", ["2001:db8::9-2001:db8::1", "192.0.2.1-192.0.2.9, 192.0.2.5"])
+def test_the_orchestrator_rejects_ranges_that_cel_cannot_check(api: ControlPlane, entries: str) -> None:
+    group, pool = yaml.safe_load_all(with_addresses(entries))
+    assert refusals(api, pool) == []
+    assert list(read_objects([("a.yaml", group), ("a.yaml", pool)]).refused.values()) == [folder_says(pool)]
 
 
 def fields(schema: Json, path: str) -> Iterator[tuple[str, Json]]:
@@ -119,7 +138,12 @@ def put(made: Json, path: str, value: Any) -> Json:
 
 SELECTORS = "[{matchLabels: {a: b}, matchExpressions: [{key: a, operator: In, values: [b]}]}]"
 LEFT_OUT = "  excluded: [192.0.2.1]\n  reservations: [{address: 192.0.2.2, namespace: a, name: b}]\n"
-WHOLE = BOTH + f"    namespaceSelectors: {SELECTORS}\n    serviceSelectors: {SELECTORS}\n{LEFT_OUT}"
+CHECKED = "  healthCheck: {address: 192.0.2.10, port: 80, path: /}\n"
+PORTS = """\
+  portMappings: [{protocol: UDP, port: 53, to: 192.0.2.10}]
+  forwards: [{address: 192.0.2.10, protocol: UDP, port: 53}]
+"""
+WHOLE = BOTH + f"    namespaceSelectors: {SELECTORS}\n    serviceSelectors: {SELECTORS}\n{LEFT_OUT}{CHECKED}{PORTS}"
 
 
 @pytest.mark.parametrize(("kind", "text"), [("EIPPool", WHOLE), ("EdgeGateway", EDGE_GATEWAY)])
@@ -201,7 +225,7 @@ def test_a_pool_has_a_short_name(api: ControlPlane) -> None:
 
 def test_explain_says_what_a_field_means_and_takes(api: ControlPlane) -> None:
     said = " ".join(api.kubectl("explain", "eip.spec.addresses").split())
-    assert "Prefixes of the pool; they always move together." in said
+    assert "of the pool; they always move together." in said
     assert "Allowed: a list of 1 to 64 prefixes" in said
 
 
@@ -243,6 +267,6 @@ def test_what_bgplb_writes_is_kept_whole(
         assert answer[1].get("status") == status, answer
         changed = {**spec, "gatewayRef": "other"}
         made["metadata"] = {"name": "written", "resourceVersion": answer[1]["metadata"]["resourceVersion"]}
-        assert "bgplb writes this object by itself" in api.call("PUT", path, {**made, "spec": changed})[1]["message"]
+        assert "this object is managed by bgplb" in api.call("PUT", path, {**made, "spec": changed})[1]["message"]
     finally:
         api.call("DELETE", f"{path_of(kind)}/written")

@@ -1,19 +1,21 @@
 """The Helm chart: helm takes it, and the kustomize base is what comes out of it."""
 
 import importlib.util
-from importlib.metadata import version
+import shutil
+from pathlib import Path
 
 import pytest
 import yaml
 
+from orchestrator.version import RELEASE
 from tests.kubernetes.chart import CHART, helm, objects
 from tests.pinned import pinned
 
 
 def test_its_image_is_the_one_that_is_built_here() -> None:
     chart, values = (yaml.safe_load((CHART / name).read_text()) for name in ("Chart.yaml", "values.yaml"))
-    assert values["image"] == f"bgplb:{version('bgplb')}"
-    assert chart["appVersion"] == version("bgplb")
+    assert values["image"] == f"bgplb:{RELEASE}"
+    assert chart["appVersion"] == RELEASE
 
 
 def test_helm_finds_no_fault_in_it() -> None:
@@ -35,6 +37,9 @@ def test_the_base_is_fresh() -> None:
     [
         ("orchestrators=2", "at '/orchestrators': value must be one of 0, 3"),
         ("image=", "at '/image': minLength"),
+        ("resources.limit.cpu=1", "additional properties 'limit' not allowed"),
+        ("imagePullSecrets={registry}", "at '/imagePullSecrets/0'"),
+        ("podMonitor.interval=often", "at '/podMonitor/interval'"),
         ("replicas=3", "additional properties 'replicas' not allowed"),
     ],
 )
@@ -60,3 +65,39 @@ def test_pods_have_no_right_that_they_do_not_need() -> None:
         assert rights["allowPrivilegeEscalation"] is False
         assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
         assert pod["securityContext"].get("runAsNonRoot", False) == (name != "enrolment")
+
+
+def test_values_reach_the_pods() -> None:
+    values = (
+        "nodes=true,imagePullSecrets[0].name=registry,imagePullPolicy=Always,tolerations[0].key=infra,"
+        "nodeSelector.role=infra,priorityClassName=,resources.limits.memory=1Gi,enrolmentResources.limits.memory=99Mi,"
+        "podLabels.team=net,podAnnotations.note=x,podMonitor.enabled=true,podMonitor.labels.release=prometheus"
+    )
+    found = {each["kind"]: each for each in objects(f"--set={values}")}
+    for kind, memory in {"StatefulSet": "1Gi", "Deployment": "99Mi", "DaemonSet": "99Mi"}.items():
+        pod = found[kind]["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        assert (pod["imagePullSecrets"], container["imagePullPolicy"]) == ([{"name": "registry"}], "Always")
+        assert container["resources"]["limits"] == {"memory": memory}
+        assert "priorityClassName" not in pod
+        if kind != "DaemonSet":
+            assert (pod["tolerations"], pod["nodeSelector"]) == ([{"key": "infra"}], {"role": "infra"})
+    metadata, monitor = found["StatefulSet"]["spec"]["template"]["metadata"], found["PodMonitor"]
+    assert (metadata["labels"]["team"], metadata["annotations"]) == ("net", {"note": "x"})
+    assert monitor["spec"]["selector"]["matchLabels"].items() <= metadata["labels"].items()
+    assert monitor["spec"]["podMetricsEndpoints"] == [{"port": "http", "interval": "15s"}]
+    assert monitor["metadata"]["labels"]["release"] == "prometheus"
+
+
+def test_the_values_of_an_earlier_release_render_the_same_objects(tmp_path: Path) -> None:
+    """`helm upgrade --reuse-values` replaces the chart's values.yaml with the installed release's."""
+    copy = shutil.copytree(CHART, tmp_path / "chart")
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    released = ("image", "orchestrators", "nodes", "vpcLabel", "metallbNamespace")
+    (copy / "values.yaml").write_text(yaml.safe_dump({name: values[name] for name in released}))
+    old, new = (helm("template", str(chart), "--set=nodes=true").stdout for chart in (copy, CHART))
+    assert old == new != ""
+
+
+def test_no_rule_uses_a_cel_function_that_is_broken_in_kubernetes_1_32() -> None:
+    assert (CHART.parent / "base" / "objects.yaml").read_text().count("containsCIDR") == 0

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from orchestrator.daemon.asking import ask
+from orchestrator.daemon.admin_client import ask
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.shapes import (
+from orchestrator.kube.resources import (
     GROUPS,
     NAMESPACES,
     PEERS,
@@ -24,10 +24,10 @@ from orchestrator.kube.shapes import (
     ROUTES,
     WAYS_OUT,
 )
-from orchestrator.kube.tenants import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
+from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
 from tests.agents.fakes import eventually
 from tests.kubernetes.cluster import ControlPlane
-from tests.kubernetes.kubectl import EVERY, GROUP, OURS, WEB, Operator, ready
+from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator, ready
 from tests.kubernetes.paper import PaperServer, refusal, serving
 from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
@@ -159,8 +159,23 @@ async def test_a_policy_gets_its_way_out_once_and_only_for_an_owned_vpc(operator
     assert way_out["status"]["egressSID"] == "2001:db8:a1::/48"
     assert way_out["status"]["policies"] == 1
     assert "egressSID" not in (await operator.get(WAYS_OUT, "other")).get("status", {}), "its pool is taken"
+    await operator.until(mine, "web", lambda found: found["status"]["state"] == "Unattached", "no node has it")
+    await operator.until(POOLS, "out", lambda found: why(found, "Allocatable") == "False EgressPool", "SNAT only")
+    await operator.until(METALLB, "out", lambda found: found is None, "MetalLB does not have the SNAT address")
+    await operator.delete(WAYS_OUT, "other")
+    await operator.apply(WAYS_OUT, "plain", {})
+    await operator.until(WAYS_OUT, "plain", lambda found: why(found, "Ready") == "True NoEgress", "it is valid")
+    await operator.delete(WAYS_OUT, "out")
+    found = await operator.until(mine, "web", lambda found: found["status"]["state"] == "Orphaned", "it is orphaned")
+    assert all("bgplb egress reassign egr-a/web" in each["message"] for each in found["status"]["conditions"])
+    await operator.apply(WAYS_OUT, "out", {"poolRef": "out", "egressSID": "2001:db8:a1::/48"})
+    await operator.until(WAYS_OUT, "out", lambda found: found.get("status", {}).get("policies"), "it is back")
     await operator.delete(mine, "web")
     await operator.until(WAYS_OUT, "out", lambda found: not found["status"].get("policies"), "nobody leaves by it")
+    found = await operator.until(WAYS_OUT, "out", lambda found: found["status"].get("standbyGatewayNode"), "a standby")
+    last = found["status"]["standbyGatewayNode"]
+    operator.orchestrators.world.power_cut(other(last))
+    await operator.until(WAYS_OUT, "out", lambda found: found["status"]["servingGatewayNode"] == last, "it has moved")
 
 
 async def test_a_deleted_pool_goes_everywhere_and_one_that_is_only_gone_stays(operator: Operator) -> None:
@@ -170,6 +185,8 @@ async def test_a_deleted_pool_goes_everywhere_and_one_that_is_only_gone_stays(op
     await operator.delete(POOLS, "mail")
     await operator.until(POOLS, "mail", lambda found: found is None, "it is gone")
     assert KEYS.spec("EIPPool", "mail") not in operator.orchestrators.world.server.items
+    (deleted,) = (await asked(operator, {"cmd": "dump", "history": 1}))["deleted"]
+    assert (deleted["name"], deleted["history"][0]["cause"]) == ("mail", "deleted through the Kubernetes API")
     await operator.delete_unseen(POOLS, "web")
     await asyncio.sleep(2)
     assert operator.orchestrators.state()[0] == "ActiveHealthy"
@@ -268,7 +285,7 @@ async def test_objects_that_are_all_gone_delete_nothing(on_paper: tuple[Operator
     await asyncio.sleep(3)
     assert operator.orchestrators.state()[0] == "ActiveHealthy"
     status = await asked(operator, {"cmd": "status"})
-    assert "not in this replica's intent: EIPPool/web" in " ".join(status["problems"])
+    assert "not in this replica's manifests: EIPPool/web" in " ".join(status["problems"])
 
 
 def monster(number: int) -> msgspec.Raw:

@@ -18,8 +18,8 @@ from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.kube.identity import LIFETIME, REQUESTS, SIGNER, USAGES, Authority, asked_by, is_due, new_key
+from orchestrator.store.connect import open_store
 from orchestrator.store.keys import Keys
-from orchestrator.store.opening import open_store
 from orchestrator.store.port import Refused as NotAllowed
 from tests.contract.auth.guarded import BGPLB, REPOSITORY, Guarded
 from tests.contract.store.cluster import need_etcd

@@ -33,7 +33,7 @@ def test_the_base_is_let_in_with_an_image_of_ones_own(accounts: ControlPlane, tm
 
 
 class Person:
-    """Somebody who types what the page says, in a clone, with certificates as docs/by-hand.md makes them."""
+    """Somebody who types what the page says, in a clone, with certificates as docs/install.md makes them."""
 
     def __init__(self, cluster: ControlPlane, folder: Path) -> None:
         self.folder = folder
@@ -88,7 +88,7 @@ def empty(own_kubernetes: ControlPlane) -> ControlPlane:
     """A cluster with three nodes and MetalLB, and nothing of ours."""
     own_kubernetes.start_controllers()
     own_kubernetes.install_metallb()
-    own_kubernetes.start_metallb()
+    own_kubernetes.start_metallb(lb_class="")
     for name in ("gw-a", "gw-b", "worker-1"):
         own_kubernetes.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
     return own_kubernetes

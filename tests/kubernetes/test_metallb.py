@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from orchestrator.kube import controller
-from orchestrator.kube.shapes import EVENTS, GROUPS, PEERS, POOLS, ROUTES, SERVICES
-from orchestrator.kube.tenants import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
+from orchestrator.kube.resources import EVENTS, GROUPS, PEERS, POOLS, ROUTES, SERVICES
+from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
 from tests.config.texts import EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, Operator, ready
@@ -198,7 +198,7 @@ async def test_a_service_that_waits_says_why(operator: Operator) -> None:
     await operator.until(OURS, "lost", lambda found: reason(found, WAITING) == "NoSuchPool", "it says why")
     events = json.loads(await operator.api.call("GET", replace(EVENTS, namespace="default").path))["items"]
     told = [each["note"] for each in events if (each["regarding"]["name"], each["reason"]) == ("second", "PoolFull")]
-    assert told == ["all 1 IPv4 addresses that EIPPool small gives out are in use"]
+    assert told == ["all 1 assignable IPv4 addresses of EIPPool small are in use"]
     await operator.api.call("DELETE", f"{OURS.path}/first")
     await operator.until(OURS, "second", lambda found: address(found) == "192.0.2.0", "it gets the one that is free")
     await operator.until(OURS, "second", lambda found: not reason(found, WAITING), "there is nothing more to say")
@@ -231,6 +231,24 @@ async def test_an_address_stays_with_its_service(operator: Operator) -> None:
     assert found["status"]["addressesFree"] == 3
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"spec": {"loadBalancerIP": "192.0.2.5"}},
+        {"metadata": {"annotations": {"metallb.universe.tf/loadBalancerIPs": "192.0.2.5"}}},
+    ],
+    ids=["field", "older annotation"],
+)
+async def test_a_pinned_address_gives_way_to_a_requested_one(operator: Operator, change: dict[str, Any]) -> None:
+    await operator.apply(GROUPS, "group", GROUP)
+    await operator.apply(POOLS, "web", pool_of("192.0.2.0/29"))
+    await serve(operator, "shop", "web")
+    await has(operator, "shop", "192.0.2.0")
+    await operator.api.call("PATCH", f"{OURS.path}/shop", body=change, content="application/merge-patch+json")
+    found = await operator.until(OURS, "shop", lambda found: address(found) == "192.0.2.5", "it has the new address")
+    assert ADDRESSES_ANNOTATION not in annotations(found)
+
+
 async def test_a_prefix_goes_when_its_last_service_has_gone(operator: Operator) -> None:
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "web", pool_of("192.0.2.0/30"))
@@ -238,7 +256,9 @@ async def test_a_prefix_goes_when_its_last_service_has_gone(operator: Operator) 
     await has(operator, "last", "192.0.2.0")
     await operator.apply(POOLS, "web", pool_of("192.0.2.4/30"))
     shrinking = await operator.until(POOLS, "web", lambda found: reason(found, "Shrinking"), "it says so")
-    assert "192.0.2.0/30 goes when no Service uses it any more: default/last" in json.dumps(shrinking["status"])
+    assert "192.0.2.0/30 will be removed once no Service uses it; used by: default/last" in json.dumps(
+        shrinking["status"]
+    )
     told = await operator.until(METALLB, "web", lambda found: len(found["spec"]["addresses"]) == 2, "it has both")
     assert sorted(told["spec"]["addresses"]) == ["192.0.2.0/32", "192.0.2.4/30"]
     assert address(await operator.get(OURS, "last")) == "192.0.2.0"
@@ -266,7 +286,7 @@ async def test_two_services_for_one_address(operator: Operator) -> None:
         while True:
             items = json.loads(await operator.api.call("GET", OURS.path))["items"]
             found = {each["metadata"]["name"]: each for each in items if each["spec"]["type"] == "LoadBalancer"}
-            if sum(bool(address(each) or reason(each, WAITING)) for each in found.values()) == 200:
+            if sum(bool(address(each) or reason(each, WAITING) == "AddressTaken") for each in found.values()) == 200:
                 break
             await asyncio.sleep(0.5)
     for n in range(100):

@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.kube.advertisements import resources
 from orchestrator.kube.identity import REQUESTS, SIGNER
-from orchestrator.kube.shapes import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES, SERVICES, Resource
+from orchestrator.kube.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES, SERVICES, Resource
 from tests.kubernetes.cluster import ControlPlane
 
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")

@@ -10,15 +10,15 @@ from hypothesis import strategies as st
 
 from fsm.overlap import span
 from fsm.records import PoolSpec, Reservation
-from orchestrator.intent.reading import Intent
-from orchestrator.kube import plan
-from orchestrator.kube.claims import annotations, why_none
+from orchestrator.intent.loader import Intent
+from orchestrator.kube import patches
+from orchestrator.kube.address_ranges import given_out, held_back, held_out, left, room
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.memory import MOST, Memory
-from orchestrator.kube.room import given_out, held_back, held_out, left, room
-from orchestrator.kube.shapes import Head
+from orchestrator.kube.released_addresses import MOST, Memory
+from orchestrator.kube.resources import Head
+from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
+from orchestrator.kube.service_annotations import annotations, why_none
 from orchestrator.kube.source import fit
-from orchestrator.kube.tenants import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
 
 ADDRESSES = ("192.0.2.0", "192.0.2.1", "192.0.2.63", "192.0.2.64", "2001:db8::1")
 PREFIXES = ("192.0.2.0/26", "192.0.2.64/26", "2001:db8::/64")
@@ -174,9 +174,16 @@ def test_the_reason_is_told_once_and_taken_back() -> None:
     """An event for each new reason; a new sentence for the same one is none."""
     new, now = Service(Head("shop", "web"), "web"), "2030-03-17T10:00:00Z"
     full = ("PoolFull", "all 2")
-    (first,) = plan.for_waiting(new, full, now)
+    (first,) = patches.for_waiting(new, full, now)
     assert [(told["reason"], told["regarding"]["namespace"]) for told in first.news] == [("PoolFull", "web")]
     told = Service(new.metadata, "web", waits=full)
-    assert not list(plan.for_waiting(told, full, now))
-    assert [write.news for write in plan.for_waiting(told, ("PoolFull", "all 4"), now)] == [()]
-    assert [write.body for write in plan.for_waiting(told, None, now)] == [{}]
+    assert not list(patches.for_waiting(told, full, now))
+    assert [write.news for write in patches.for_waiting(told, ("PoolFull", "all 4"), now)] == [()]
+    assert [write.body for write in patches.for_waiting(told, None, now)] == [{}]
+
+
+def test_an_unknown_metallb_class_hides_no_other_reason() -> None:
+    service = Service(Head("shop", "shops"), "web")
+    full, free = (why_none(service, TIGHT, using(other=held), ("", ""), None) for held in ("192.0.2.6 192.0.2.7", ""))
+    assert full is not None and full[0] == "PoolFull"
+    assert free == ("NotAssigned", "check that MetalLB's controller runs and serves Services with no loadBalancerClass")

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from orchestrator.kube.shapes import Metadata, Node, Object
+from orchestrator.kube.resources import Metadata, Node, Object
 from orchestrator.kube.source import FINALIZER, Accepted, select, state_intent
 
 GROUP = {"edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}], "gatewayASN": 64513}

@@ -6,21 +6,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bgplb_lab import faults, standard
-from bgplb_lab.lab import Lab, existing_labs
-from bgplb_lab.scenario import settled_at_owner
+from bgplb_lab import standard
+from bgplb_lab.demo import settled_at_owner
+from bgplb_lab.faults import catalog as faults
+from bgplb_lab.lab import Lab
 
-from tests.lab.standing import need_prerequisites, standing
+from tests.lab.standing import need_machine, standing
 
 
 @pytest.fixture(scope="module")
 def whole_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab with every daemon, named after the module and this process, made with the module's `OPTIONS`."""
-    need_prerequisites()
-    others = [name for name in existing_labs() if Lab(name, print).pids()]
-    if others:
-        # Measured: with three labs on two cores an idle one loses packets and moves pools without any fault.
-        pytest.skip(f"needs the machine for itself to count packets: lab {', '.join(others)} is running too")
+    need_machine()
     module = Path(str(request.path)).stem.removeprefix("test_lab_")
     topology = standard.topology(getattr(request.module, "OPTIONS", standard.PLAIN))
     lab = Lab(f"{module[:4]}{os.getpid()}", print, topology)

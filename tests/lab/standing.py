@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from bgplb_lab import fault_clocks
 from bgplb_lab.errors import MissingPrerequisite
-from bgplb_lab.lab import Lab, check_prerequisites
+from bgplb_lab.faults import clocks as fault_clocks
+from bgplb_lab.lab import Lab, check_prerequisites, existing_labs
 
 
 @contextmanager
@@ -22,6 +22,15 @@ def need_prerequisites() -> None:
     """Skip where this machine lacks what a lab needs."""
     with or_skip():
         check_prerequisites()
+
+
+def need_machine() -> None:
+    """Skip unless a lab can run here and no other one does."""
+    need_prerequisites()
+    others = [name for name in existing_labs() if Lab(name, print).pids()]
+    if others:
+        # Measured: with three labs on two cores an idle one loses packets and moves pools without any fault.
+        pytest.skip(f"needs the machine for itself to count packets: lab {', '.join(others)} is running too")
 
 
 def need_movable_clocks() -> None:

@@ -7,11 +7,13 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from bgplb_lab import checks, picture, report
+from bgplb_lab import checks, report
 from bgplb_lab.checks import CHECKS, Facts
 from bgplb_lab.counting import Counts, SchedulingGap
 from bgplb_lab.observe import Steering, believed, last_seq, phases_since, states_since
 from rich.console import Console
+
+from orchestrator.cli.verify import picture
 
 CLEAN = Counts(1.0, 2000, 0, 0, 0.0, None, ())
 GOOD = Facts(
@@ -156,7 +158,7 @@ def test_the_bench_takes_the_median_of_the_ratios_and_the_nearest_rank() -> None
     assert (document["ratio_median"], document["ratio_p99"], document["ratio_worst"]) == (1.1, 1.3, 1.3)
     assert (document["floor_ms"], document["outage_ms"]) == ([100.0, 200.0, 100.0], [110.0, 204.0, 130.0])
     table = printed(report.bench_table(document))
-    assert "outage / floor" in table and "phase: detect (ms)" in table
+    assert "outage / baseline" in table and "phase: detect (ms)" in table
     with pytest.raises(ValueError):
         report.bench_json([])
 
@@ -176,7 +178,7 @@ def test_the_picture_is_an_svg_with_a_tick_for_each_lost_probe() -> None:
     green = [dot for dot in root.iter(f"{space}circle") if dot.get("fill") == picture.GREEN]
     assert (len(red), len(green)) == (131, 369)
     words = [element.text or "" for element in root.iter(f"{space}text")]
-    assert "gw-a & gw-b" in words and "outage 131 ms" in words and "floor 126 ms" in words
+    assert "gw-a & gw-b" in words and "outage 131 ms" in words and "baseline 126 ms" in words
     for element in root.iter():
         for name in ("x", "x1", "x2", "cx"):
             assert 0 <= float(element.get(name, "0")) <= picture.WIDTH

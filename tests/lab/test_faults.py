@@ -1,8 +1,10 @@
 """The faults as data, and their nft filters as text: nothing here needs a lab."""
 
 import pytest
-from bgplb_lab import fault_links, faults, standard
+from bgplb_lab import standard
 from bgplb_lab.errors import NotFound, Usage
+from bgplb_lab.faults import catalog as faults
+from bgplb_lab.faults import links as fault_links
 from bgplb_lab.standard import Options
 from bgplb_lab.topology import Role
 
@@ -35,7 +37,7 @@ def test_a_service_fault_strikes_only_where_that_service_is() -> None:
         ("power-cut", "gw-a", "5", "takes no value"),
         ("clock-jump", "gw-a", "+2h", r"\+1h, -1h"),
         ("partition", "gw-a", "worker-1", "orchestrators"),
-        ("partition", "gw-a", "gw-a", "between two"),
+        ("partition", "gw-a", "gw-a", "two different hosts"),
     ],
 )
 def test_a_value_that_makes_no_sense_is_refused_with_what_is_allowed(

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from bgplb_lab import faults, observe
+from bgplb_lab import observe
+from bgplb_lab.demo import OWNER, wait_for_move
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
-from bgplb_lab.scenario import OWNER, wait_for_move
 from bgplb_lab.topology import Profile
 
 from tests.lab.under_fault import LONG_S, QUIET_PROBES

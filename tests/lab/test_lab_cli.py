@@ -54,7 +54,7 @@ def test_status_names_every_machine_and_fault(standing: Lab) -> None:
     assert "edge-agent held" in document["machines"]["edge-1"]["services"]
     assert lab("fault", "link-cut", "--on", "nat-a", "--id", LAB_ID).returncode == 0
     assert json.loads(lab("status", "--json", "--id", LAB_ID).stdout)["faults"] == [["link-cut", "nat-a"]]
-    assert "in force: link-cut on nat-a" in lab("status", "--id", LAB_ID).stdout
+    assert "active fault: link-cut on nat-a" in lab("status", "--id", LAB_ID).stdout
     assert lab("heal", "link-cut", "--on", "nat-a", "--id", LAB_ID).returncode == 0
     assert json.loads(lab("status", "--json", "--id", LAB_ID).stdout)["faults"] == []
 
@@ -80,7 +80,7 @@ def test_logs_outlive_a_power_cut(standing: Lab) -> None:
         (("exec", "gw-z", "--", "true"), 4, "gw-b"),
         (("fault", "earthquake", "--on", "gw-a"), 4, "power-cut"),
         (("fault", "power-cut"), 4, "gw-a"),
-        (("heal", "power-cut", "--on", "gw-a"), 6, "not in force"),
+        (("heal", "power-cut", "--on", "gw-a"), 6, "not active"),
         (("logs", "gw-a", "nothing"), 4, "nothing"),
     ],
 )

@@ -7,12 +7,14 @@ from datetime import datetime
 from typing import Any
 
 import pytest
-from bgplb_lab import absence, control, faults, observe, roles
+from bgplb_lab import control, observe, roles
 from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.demo import EDGE, OWNER, cut_and_return, move_pool
 from bgplb_lab.errors import Unreachable
+from bgplb_lab.faults import catalog as faults
+from bgplb_lab.faults import control_plane
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
-from bgplb_lab.scenario import EDGE, OWNER, cut_and_return, move_pool
 
 from tests.lab.standing import need_movable_clocks
 from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, suffer, within
@@ -95,5 +97,5 @@ def test_a_leader_with_a_wrong_clock_leads_as_any_other(
     prober.wait_until(prober.due_now() + QUIET_PROBES)
     assert prober.stop().counts.lost == 0
     assert abs(off_s(machine["since"]) - sign * HOUR_S) < LONG_S, "the clock was not moved"
-    assert absence.executed(machine, observe.last_seq(healthy)) == 0
+    assert control_plane.executed(machine, observe.last_seq(healthy)) == 0
     faults.heal(whole_lab, "orchestrator-kill", first)

@@ -1,25 +1,47 @@
-"""Established connections outlive their gateway where a pool has addresses for it: power cut, return, planned move."""
+"""With session addresses, connections survive planned moves and power cuts, wherever their backend runs."""
 
 import json
+import os
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 import yaml
-from bgplb_lab import control, faults, observe, scenario
-from bgplb_lab.addresses import POOL, SERVICE, SERVICE_IPV6, TCP_PORT
+from bgplb_lab import control, demo, observe
+from bgplb_lab.addresses import POOL, SERVICE, SERVICE_IPV6, SERVICES, TCP_PORT, UDP_PORT
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
+from bgplb_lab.probes import RouteWatch
 
+from dataplane.conntrack.fence import HUNG_S
+from orchestrator.agents.node.session_addresses import LENT_S
+from orchestrator.status.verdict import verdict
+from tests.lab import flows, placements
+from tests.lab.placements import OVERLAY, PLACEMENTS, ROUTED
+from tests.lab.standing import need_machine, standing
+from tests.lab.test_lab_pool_health import wait_status
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
 SESSION_ADDRESSES = ["10.10.0.200", "fd10::200"]
 CONNECTIONS, EVERY_MS, FIRST_PORT = 100, 200, 20_000
 SERVING = ("echo-tcp",)
+LOCAL_TABLE = 255
+AFTER_MS = 4000
+"""How long traffic continues after a move. A UDP stream that the move broke has a gap of about this length."""
+
+
+@pytest.fixture(scope="module")
+def whole_lab() -> Iterator[Lab]:
+    need_machine()
+    with standing(Lab(f"conn{os.getpid()}", print, placements.topology())) as lab:
+        yield lab
 
 
 @pytest.fixture(scope="module")
 def keeping(whole_lab: Lab) -> Lab:
-    """The lab, whose pool keeps connections."""
+    """The lab, with session addresses on its pool."""
     name = f"{POOL}.yaml"
     manifest = yaml.safe_load(whole_lab.topology.manifests[name])
     manifest["spec"]["sessionAddresses"] = SESSION_ADDRESSES
@@ -27,18 +49,53 @@ def keeping(whole_lab: Lab) -> Lab:
     return whole_lab
 
 
-def holders(lab: Lab) -> list[str]:
-    """Gateways that have the pool's addresses on the cluster LAN."""
-    return [name for name in lab.topology.gateways if SESSION_ADDRESSES[0] in lab.inside(name, "ip", "address")]
+def held(lab: Lab, gateway: str) -> list[str]:
+    listing = lab.inside(gateway, "ip", "address")
+    return [address for address in SESSION_ADDRESSES if address in listing]
 
 
-def held_by(lab: Lab, gateway: str) -> None:
-    control.wait_for(f"{gateway} alone to have them", lambda: holders(lab) == [gateway] or None, 30.0)
+def held_by(lab: Lab, gateway: str | None) -> None:
+    """Wait until that gateway has all session addresses and no other running one has any."""
+
+    def so() -> bool | None:
+        running = lab.pids().keys() & set(lab.topology.gateways)
+        return all(held(lab, name) == (SESSION_ADDRESSES if name == gateway else []) for name in running) or None
+
+    control.wait_for(f"{gateway} alone to hold the session addresses", so, 30.0)
+
+
+def wait_protected(lab: Lab) -> None:
+    """Wait until status has no complaint but flap damping, which these tests' many moves trigger."""
+    observe.wait_settled(lab, 60.0)
+    end = time.monotonic() + 40
+    while reasons := [r for r in verdict(observe.replica(lab, {"cmd": "status"}))["reasons"] if ": Damped: " not in r]:
+        assert time.monotonic() < end, reasons
+        time.sleep(0.2)
+
+
+@pytest.fixture
+def pair(keeping: Lab, healthy: dict[str, Any]) -> tuple[str, str]:
+    """Owner and standby, once status promises that connections survive."""
+    owner = healthy["owner"]
+    held_by(keeping, owner)
+    wait_protected(keeping)
+    return owner, next(name for name in keeping.topology.gateways if name != owner)
+
+
+def fewest(event: str, survivors: dict[int, tuple[int, int]]) -> int:
+    for port, (tcp, udp) in survivors.items():
+        print(f"{event}: {PLACEMENTS[port].kind} on {PLACEMENTS[port].node}: {tcp} TCP and {udp} UDP survive")
+    return min(map(min, survivors.values()))
+
+
+def stop_control_plane(lab: Lab) -> None:
+    faults.strike(lab, "orchestrators-stop", "all")
+    faults.strike(lab, "etcd-stop", "all")
 
 
 def worked(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
-    """What became of a client's connections over an event."""
-    arguments = map(str, (CONNECTIONS, EVERY_MS, FIRST_PORT, TCP_PORT))
+    """Run `happen` under open connections, and return the client's counts."""
+    arguments = map(str, (CONNECTIONS, EVERY_MS, FIRST_PORT, f"{TCP_PORT},{UDP_PORT}"))
     script = lab.programs.script("sessions", *arguments, SERVICE, SERVICE_IPV6)
     process = subprocess.Popen(
         control.enter(lab.pid("client"), script, whole=True),
@@ -49,9 +106,9 @@ def worked(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-        time.sleep(1.0)  # what is new is known to the others
+        time.sleep(1.0)  # for replication
         happen()
-        time.sleep(4.0)
+        time.sleep(AFTER_MS / 1000)
         found: dict[str, Any] = json.loads(process.communicate("", timeout=30)[0])
     finally:
         process.kill()
@@ -60,41 +117,129 @@ def worked(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
     return found
 
 
-def test_planned_moves_reset_nothing_although_ports_are_used_again(keeping: Lab, healthy: dict[str, Any]) -> None:
-    first = healthy["owner"]
-    other = next(name for name in keeping.topology.gateways if name != first)
-    held_by(keeping, first)
-    for target in (other, first, other, first):
-        found = worked(keeping, lambda target=target: scenario.move_pool(keeping, target, "a test"))  # type: ignore[misc]
+def test_planned_moves_reset_nothing_although_ports_are_used_again(keeping: Lab, pair: tuple[str, str]) -> None:
+    first, other = pair
+    for target in (other, first):
+        found = worked(keeping, lambda target=target: demo.move_pool(keeping, target, "a test"))  # type: ignore[misc]
         assert found["connections"] == 2 * CONNECTIONS
         assert (found["reset"], found["hung"]) == (0, 0), found
+        assert found["gap_ms"] < AFTER_MS / 2, found
         held_by(keeping, target)
 
 
-def test_connections_live_through_a_power_cut(keeping: Lab, healthy: dict[str, Any]) -> None:
-    owner = healthy["owner"]
-    held_by(keeping, owner)
-    found = worked(keeping, lambda: faults.strike(keeping, "power-cut", owner))
-    assert found["connections"] - found["reset"] - found["hung"] >= 0.99 * found["connections"], found
-    faults.heal(keeping, "power-cut", owner)
-    taken = observe.wait_settled(keeping, 60.0)["owner"]
-    assert taken != owner
-    held_by(keeping, taken)
+@pytest.mark.parametrize(
+    "leader",
+    [pytest.param(True, marks=pytest.mark.chaos), False],
+    ids=["with a leader", "without etcd and orchestrators"],
+)
+def test_flows_of_every_placement_survive(keeping: Lab, pair: tuple[str, str], leader: bool) -> None:
+    owner, standby = pair
+    with flows.opened(keeping.pid("client"), CONNECTIONS, PLACEMENTS, SERVICES) as survivors:
+        for target in (standby, owner):
+            demo.move_pool(keeping, target, "a test")
+            assert fewest(f"planned move to {target}", survivors()) == 2 * CONNECTIONS
+            held_by(keeping, target)
+        wait_protected(keeping)
+        if not leader:
+            stop_control_plane(keeping)
+        faults.strike(keeping, "power-cut", owner)
+        living = [port for port, placement in PLACEMENTS.items() if placement.node != owner]
+        assert fewest(f"power cut of {owner}, {leader=}", survivors(living)) >= 0.99 * 2 * CONNECTIONS
+    faults.heal_all(keeping, print)
+    assert observe.wait_settled(keeping, 60.0)["owner"] == standby
+    held_by(keeping, standby)
 
 
-def test_an_answer_that_comes_after_the_move_finds_its_way(keeping: Lab, healthy: dict[str, Any]) -> None:
-    """Whoever waits for a slow service sends nothing, from which the new owner could learn where answers go."""
-    first = healthy["owner"]
-    other = next(name for name in keeping.topology.gateways if name != first)
-    held_by(keeping, first)
+@pytest.mark.chaos
+def test_an_owner_without_edge_and_etcd_gives_the_addresses_up(keeping: Lab, pair: tuple[str, str]) -> None:
+    owner, standby = pair
+    with flows.opened(keeping.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
+        faults.strike(keeping, "partition", owner, "etcd")
+        faults.strike(keeping, "edge-link-cut", owner, "edge-1")
+        held_by(keeping, standby)
+        keeping.inside("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
+        assert fewest("owner cut off", survivors()) == 10
+        faults.heal(keeping, "edge-link-cut", owner)  # its last assignment still says that it is the owner
+        assert fewest("edge back", survivors()) == 10
+        assert held(keeping, owner) == []
+
+
+@pytest.mark.chaos
+def test_a_hung_owner_loses_the_addresses_with_the_pool(keeping: Lab, pair: tuple[str, str]) -> None:
+    owner, standby = pair
+    with flows.opened(keeping.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
+        watches = {name: RouteWatch(keeping, name, (LOCAL_TABLE,)) for name in pair}
+        frozen_ns = faults.strike(keeping, "agent-freeze", owner)
+        time.sleep(HUNG_S)
+        demo.move_pool(keeping, standby, "a test")
+        held_by(keeping, standby)
+        keeping.inside("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
+        assert fewest("owner hung", survivors()) == 10
+        status = json.loads(keeping.inside(owner, "cat", "/run/bgplb/sessions/status.json"))
+        assert status["fenced"] == len(SESSION_ADDRESSES), "they were removed, and did not expire"
+        faults.heal(keeping, "agent-freeze", owner)
+        assert fewest("former owner resumed", survivors()) == 10
+    local_route = LOCAL_TABLE, f"{SESSION_ADDRESSES[0]}/32"
+    taken_ns = watches[standby].first_after(frozen_ns, "new", *local_route)
+    released_ns = watches[owner].first_after(frozen_ns, "del", *local_route)
+    assert taken_ns and released_ns
+    print(f"two holders for {(released_ns - taken_ns) / 1e6:.1f} ms")
+    assert watches[owner].first_after(released_ns, "new", *local_route) is None
+    for watch in watches.values():
+        watch.stop()
+
+
+def test_strict_rp_filter_behind_the_overlay_is_served_and_reported(keeping: Lab, pair: tuple[str, str]) -> None:
+    keeping.inside("worker-1", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=1")
+    keeping.inside(pair[0], "ip", "neighbour", "flush", "dev", "vx0")  # as after a boot
+    try:
+        with flows.opened(keeping.pid("client"), 5, (OVERLAY, ROUTED), SERVICES):
+            found = wait_status(keeping, "DEGRADED", f"backend {PLACEMENTS[OVERLAY].addresses[0]} will not survive")
+            assert "rp_filter=2" in json.dumps(found)
+    finally:
+        keeping.inside("worker-1", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=2")
+    wait_protected(keeping)
+
+
+@pytest.mark.chaos
+def test_flows_survive_restarts_without_etcd_behind_firewalls(keeping: Lab, pair: tuple[str, str]) -> None:
+    owner, standby = pair
+    stateful = "table inet wall { chain c { type filter hook input priority 0; udp dport 3779 ct state new drop; }; }"
+    with flows.opened(keeping.pid("client"), 5, (OVERLAY, ROUTED), SERVICES) as survivors:
+        stop_control_plane(keeping)
+        for host in (*pair, "edge-1"):
+            keeping.inside(host, "nft", stateful)
+            faults.strike(keeping, "agent-kill", host)
+            faults.heal(keeping, "agent-kill", host)
+        time.sleep(LENT_S + 2)
+        assert held(keeping, owner) == SESSION_ADDRESSES
+        faults.strike(keeping, "power-cut", owner)
+        assert fewest("power cut after restarts", survivors()) == 10
+        held_by(keeping, standby)
+
+
+@pytest.mark.chaos
+def test_new_flows_work_after_the_addresses_expired_under_a_dead_agent(keeping: Lab, pair: tuple[str, str]) -> None:
+    stop_control_plane(keeping)
+    faults.strike(keeping, "agent-kill", pair[0])
+    held_by(keeping, None)
+    keeping.inside("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
+    with flows.opened(keeping.pid("client"), 5, PLACEMENTS, SERVICES):
+        faults.heal_all(keeping, print)
+
+
+def test_an_answer_that_comes_after_the_move_finds_its_way(keeping: Lab, pair: tuple[str, str]) -> None:
+    """A client that waits for a slow service sends no packet from which the new owner could learn the return path."""
+    _, other = pair
 
     def move_while_the_service_works() -> None:
         faults.freezer(SERVING)(keeping, "worker-1", None)
         time.sleep(2 * EVERY_MS / 1000)  # until each has asked
-        scenario.move_pool(keeping, other, "a test")
+        demo.move_pool(keeping, other, "a test")
         held_by(keeping, other)
         faults.thawer(SERVING)(keeping, "worker-1", None)
 
     found = worked(keeping, move_while_the_service_works)
     assert found["longest_ms"] > EVERY_MS, "nobody waited, so this test shows nothing"
     assert (found["connections"], found["reset"], found["hung"]) == (2 * CONNECTIONS, 0, 0), found
+    assert found["gap_ms"] < AFTER_MS / 2, found

@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 import pytest
-from bgplb_lab import control, faults, observe
+from bgplb_lab import control, observe
 from bgplb_lab.addresses import SITES, UDP_PORT
 from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, drain_back, move_pool, wait_for_move
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
-from bgplb_lab.scenario import MOVE_TIMEOUT_S, OWNER, drain_back, move_pool, wait_for_move
 from bgplb_lab.standard import Family, Options
 
 from tests.lab.under_fault import DETECTION_MS, LONG_S, OTHER, QUIET_PROBES, condition, number_at, went, within

@@ -7,9 +7,9 @@ from typing import Any
 
 from bgplb_lab import observe
 from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.demo import cut_and_return
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatches
-from bgplb_lab.scenario import cut_and_return
 from bgplb_lab.standard import Family, Options
 
 from tests.lab.under_fault import OTHER

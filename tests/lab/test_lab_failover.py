@@ -11,14 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bgplb_lab import control, faults, observe, standard, verify
+from bgplb_lab import control, observe, standard, verify
 from bgplb_lab.addresses import AGGREGATE, SITES, TCP_PORT
 from bgplb_lab.checks import UNPLANNED
-from bgplb_lab.errors import LabError
-from bgplb_lab.fault_services import processes_in
-from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
-from bgplb_lab.scenario import (
+from bgplb_lab.demo import (
     EDGE,
     MOVE_TIMEOUT_S,
     OWNER,
@@ -28,6 +24,11 @@ from bgplb_lab.scenario import (
     settled_at_owner,
     wait_for_move,
 )
+from bgplb_lab.errors import LabError
+from bgplb_lab.faults import catalog as faults
+from bgplb_lab.faults.services import processes_in
+from bgplb_lab.lab import Lab
+from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
 from bgplb_lab.standard import FIRST, Family, Options
 from bgplb_lab.topology import Auth
 
@@ -140,8 +141,8 @@ def test_what_is_left_of_a_pool_is_found(lab: Lab, before: dict[str, Any]) -> No
     # The owner has everything of its pool; the same look at it after it lost the pool must find nothing.
     left = " ".join(observe.left_on(lab, OWNER, OTHER))
     assert "BIRD still has" in left
-    for what in ("steers to", "believes", "hears"):
-        assert f"the edge {what} {OWNER}" in left
+    for what in ("a route", "AllowedIPs", "an announcement"):
+        assert f"the edge still has {what} for {lab.topology.pool} via {OWNER}" in left
     assert observe.left_on(lab, OTHER, OWNER) == ()
 
 
@@ -255,7 +256,7 @@ def test_what_the_specification_counts_passes(lab: Lab, before: dict[str, Any]) 
 def test_a_real_installation_is_asked_from_any_machine_outside(lab: Lab, before: dict[str, Any]) -> None:
     command = (lab.programs.bgplb, "verify", "datapath", lab.topology.services["4"], "--tcp-port")
     assert "150 / 150" in lab.inside("client", *command, "8080")
-    with pytest.raises(LabError, match="ended with 1: "):
+    with pytest.raises(LabError, match="exited with 1: "):
         lab.inside("client", *command, "8081")
 
 

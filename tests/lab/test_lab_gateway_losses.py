@@ -7,11 +7,12 @@ import time
 from typing import Any
 
 import pytest
-from bgplb_lab import control, faults, observe
+from bgplb_lab import control, observe
 from bgplb_lab.checks import PLANNED, UNPLANNED
+from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, settled_at_owner, wait_for_move
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
-from bgplb_lab.scenario import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, settled_at_owner, wait_for_move
 
 from birdctl.render import SIGNAL_TABLE
 from tests.lab.under_fault import (
@@ -54,6 +55,7 @@ def test_a_frozen_bird_on_the_active_costs_one_planned_move_and_no_packet(
 ) -> None:
     """A session that ends while packets pass: make before break; and the thawed BIRD takes nothing back."""
     seen = suffer(whole_lab, healthy, "bird-freeze", OWNER, until=lambda: moved(whole_lab), ends_at=OTHER)
+    assert "FailureDetected" not in seen.states, "probes failed too; did this machine stall the tunnel?"
     assert seen.lost == 0
     assert (seen.states[0], seen.states[-1]) == ("Draining", "ActiveHealthy")
     assert seen.states.count("ActiveHealthy") == 1

@@ -7,10 +7,10 @@ import pytest
 from bgplb_lab import configs, control, observe
 from bgplb_lab.addresses import POOL_PREFIXES, TCP_PORT, UDP_PORT
 from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, wait_for_move
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
-from bgplb_lab.scenario import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, wait_for_move
 from bgplb_lab.standard import Family
 
 from birdctl.render import SIGNAL_TABLE

@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bgplb_lab import control, faults
+from bgplb_lab import control
 from bgplb_lab.addresses import SERVICE
 from bgplb_lab.errors import LabError, NotFound, RefusedByState
 from bgplb_lab.etcdctl import etcdctl
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab, port_name
 from bgplb_lab.probes import Prober, RouteWatch
 from bgplb_lab.topology import FABRIC, MANAGEMENT, OWN_PROGRAMS, Machine, Port, Role, Service, Topology
@@ -132,7 +133,7 @@ def test_a_power_cut_leaves_neighbours_and_the_disk_alone(lab: Lab) -> None:
     assert "LOWER_UP" in lab.inside("nat-b", "ip", "link", "show", "in0")
     with pytest.raises(RefusedByState, match="gw-b"):
         lab.inside("gw-b", "true")
-    with pytest.raises(RefusedByState, match="lasts already"):
+    with pytest.raises(RefusedByState, match="is already active"):
         faults.strike(lab, "power-cut", "gw-b")
     faults.heal(lab, "power-cut", "gw-b")
     assert not (lab.path_in("gw-b", "/run") / "in-memory").exists()
@@ -181,7 +182,7 @@ def test_orphans_are_reaped(lab: Lab) -> None:
 def test_a_program_that_is_absent_is_told_in_the_log(lab: Lab) -> None:
     absent = {"name": "absent", "argv": ["no-such-program"], "restart_after_s": None}
     assert lab.command("client", {"cmd": "add", "service": absent})["exit_status"] == 127
-    assert "no-such-program does not start" in (lab.log_folder("client") / "absent.log").read_text()
+    assert "no-such-program failed to start" in (lab.log_folder("client") / "absent.log").read_text()
 
 
 def test_a_command_that_makes_no_sense_is_refused(lab: Lab) -> None:
@@ -198,7 +199,7 @@ def test_two_labs_stand_side_by_side(lab: Lab) -> None:
     other = Lab(f"{LAB_ID}b", quiet)
     try:
         other.up(daemons=False)
-        with pytest.raises(RefusedByState, match="exists already"):
+        with pytest.raises(RefusedByState, match="already exists"):
             other.up(daemons=False)
         assert set(other.pids()) == set(own)
         assert not set(other.pids().values()) & set(own.values())
@@ -258,7 +259,7 @@ def test_another_topology_is_another_value(lab: Lab) -> None:
         assert control.wait_for("the server to answer", answered, 10.0) == "10.99.0.1"
         faults.strike(found, "link-cut", "server")
         assert answered() is None
-        with pytest.raises(NotFound, match="it can on asker, server"):
+        with pytest.raises(NotFound, match="valid targets: asker, server"):
             faults.strike(found, "link-cut", "gw-a")
     finally:
         found.down()

@@ -3,10 +3,11 @@
 from typing import Any
 
 import pytest
-from bgplb_lab import control, faults, observe
+from bgplb_lab import control, observe
+from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, move_pool
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
-from bgplb_lab.scenario import MOVE_TIMEOUT_S, OWNER, move_pool
 
 OTHER = "gw-b"
 KEY = "/var/lib/bgplb/wireguard.key"

@@ -5,10 +5,11 @@ import time
 from typing import Any
 
 import pytest
-from bgplb_lab import cluster, control, faults, kubectl, observe
+from bgplb_lab import cluster, control, kubectl, observe
+from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, cut_and_return, move_pool
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
-from bgplb_lab.scenario import EDGE, MOVE_TIMEOUT_S, OWNER, cut_and_return, move_pool
 from bgplb_lab.standard import Options
 
 from tests.lab.looking import COMMAND

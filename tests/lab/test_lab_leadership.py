@@ -5,9 +5,9 @@ import json
 from typing import Any
 
 import pytest
-from bgplb_lab import leadership
+from bgplb_lab.benchmarks import leadership
+from bgplb_lab.benchmarks.leadership import LEADER_KEY, RECORDS, Handover, Seen, handover, milliseconds, parse
 from bgplb_lab.lab import Lab
-from bgplb_lab.leadership import LEADER_KEY, RECORDS, Handover, Seen, handover, milliseconds, parse
 
 
 def line(key: str, value: dict[str, Any] | None, revision: int) -> str:
@@ -56,7 +56,7 @@ def test_times_of_go(took: str, expected: float) -> None:
 
 @pytest.mark.parametrize("took", ["1m2s", "", "ms"])
 def test_other_texts_are_no_times(took: str) -> None:
-    with pytest.raises(ValueError, match="no time"):
+    with pytest.raises(ValueError, match="unsupported duration"):
         milliseconds(took)
 
 

@@ -9,14 +9,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from bgplb_lab import absence, credentials, observe, standard
-from bgplb_lab.absence import Absence, Without
+from bgplb_lab import credentials, observe, standard
 from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, PowerCut, cut_and_return, drain_back, settled_at_owner
 from bgplb_lab.errors import LabError
 from bgplb_lab.etcdctl import etcdctl
+from bgplb_lab.faults import control_plane
+from bgplb_lab.faults.control_plane import Absence, Without
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
-from bgplb_lab.scenario import EDGE, MOVE_TIMEOUT_S, OWNER, PowerCut, cut_and_return, drain_back, settled_at_owner
 from bgplb_lab.standard import Options
 from bgplb_lab.topology import Auth
 
@@ -43,7 +44,7 @@ def fail_over(lab: Lab, missing: Without) -> PowerCut:
     watch.stop()
     assert cut.executed == 1, "the edge's own move is adopted, once"
     assert observe.states_since(cut.after, observe.last_seq(before)) == UNPLANNED
-    assert absence.executed(cut.returned, observe.last_seq(cut.after)) == 0
+    assert control_plane.executed(cut.returned, observe.last_seq(cut.after)) == 0
     assert cut.recovery.lost == 0
     drain = drain_back(lab, 2_500, 500)
     assert (drain.counts.sent, drain.counts.lost) == (2_500, 0)

@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bgplb_lab import control, faults, observe
+from bgplb_lab import control, observe
 from bgplb_lab.checks import UNPLANNED
-from bgplb_lab.fault_services import processes_in
+from bgplb_lab.demo import EDGE, OWNER, wait_for_move
+from bgplb_lab.faults import catalog as faults
+from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
-from bgplb_lab.scenario import EDGE, OWNER, wait_for_move
 
 from tests.freezing import freeze
 from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, moved, went

@@ -3,10 +3,11 @@
 from collections.abc import Iterator
 
 import pytest
-from bgplb_lab import configs, control, faults, observe
+from bgplb_lab import configs, control, observe
+from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, READY_TIMEOUT_S, move_pool, settled_at_owner
 from bgplb_lab.errors import TimedOut
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
-from bgplb_lab.scenario import MOVE_TIMEOUT_S, OWNER, READY_TIMEOUT_S, move_pool, settled_at_owner
 
 from tests.lab.under_fault import OTHER
 

@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 from bgplb_lab import control, observe
 from bgplb_lab.checks import UNPLANNED
-from bgplb_lab.fault_services import stopped
+from bgplb_lab.demo import OWNER
+from bgplb_lab.faults.services import stopped
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
-from bgplb_lab.scenario import OWNER
 
 from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, moved, went
 

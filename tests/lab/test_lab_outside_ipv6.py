@@ -4,11 +4,12 @@ import os
 from collections.abc import Iterator
 
 import pytest
-from bgplb_lab import control, faults, observe, standard
+from bgplb_lab import control, observe, standard
 from bgplb_lab.counting import Counts
+from bgplb_lab.demo import EDGE, cut_and_return, drain_back, settled_at_owner
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
-from bgplb_lab.scenario import EDGE, cut_and_return, drain_back, settled_at_owner
 from bgplb_lab.standard import Family, Options
 
 from tests.lab.standing import standing

@@ -5,11 +5,12 @@ import shutil
 import signal
 
 import pytest
-from bgplb_lab import control, rivals, rivals_bench
-from bgplb_lab.fault_services import processes_in
+from bgplb_lab import control
+from bgplb_lab.benchmarks import rivals, rivals_bench
+from bgplb_lab.benchmarks.rivals import READY_TIMEOUT_S
+from bgplb_lab.demo import OWNER
+from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
-from bgplb_lab.rivals import READY_TIMEOUT_S
-from bgplb_lab.scenario import OWNER
 
 from tests.lab.standing import need_prerequisites, standing
 

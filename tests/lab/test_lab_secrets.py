@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from bgplb_lab import cluster, faults, observe
-from bgplb_lab.errors import MissingPrerequisite
+from bgplb_lab import cluster, observe, usermode
+from bgplb_lab.demo import MOVE_TIMEOUT_S
+from bgplb_lab.errors import MissingPrerequisite, NotFound
 from bgplb_lab.etcdctl import etcdctl
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
-from bgplb_lab.scenario import MOVE_TIMEOUT_S
 from bgplb_lab.topology import Auth
 
 from tests.every_command import OF_THE_LAB
@@ -54,6 +55,13 @@ FAULTS = {
     "clock-jump": "+1h --on leader",
     "disk": "slow --on leader",
     "partition": "etcd --on leader",
+    "uplink-cut": "--on nat-a",
+    "saturate": "up",
+    "transit-cut": "--on edge-1",
+    "forward-drop": "--on edge-1",
+    "vpn-rules": "--on active",
+    "dnat-missing": "--on active",
+    "service-kill": "--on worker-1",
 }
 """How each fault strikes."""
 IN_A_LAB = {
@@ -77,6 +85,9 @@ MAKING_ONE = {
     "lab bench failover": "--runs 1 --auth certificate --keep --json {folder}/record.json",
     "lab bench leader": "--runs 1 --auth password --keep --json {folder}/record.json",
     "lab bench idle": "--pools 1 --seconds 1 --keep --json {folder}/record.json",
+    "lab bench steady": "--seconds 1 --keep --json {folder}/record.json",
+    "lab bench saturated": "--seconds 1 --keep --json {folder}/record.json",
+    "lab bench blips": "--runs 1 --keep --json {folder}/record.json",
     "lab bench tenants": "--runs 1 --json {folder}/record.json",
     "lab bench rivals": "--runs 1 --json {folder}/record.json",
     "lab bench soak": "--moves 2 --warm-after 1 --json {folder}/record.json",
@@ -153,7 +164,8 @@ def test_no_secret_comes_out_of_a_lab_whatever_befalls_it(look: Look, auth: Auth
     observe.wait_settled(look.lab, 2 * MOVE_TIMEOUT_S)
     run_each(look, "lab status", "lab shell", "lab exec")
     for line in IN_A_LAB["lab fault"]:
-        assert run(look, "lab fault", line) == 0, look.printed
+        possible = faults.FAULTS[line.split()[0]].works_in(look.lab.topology)
+        assert run(look, "lab fault", line) == (0 if possible else NotFound.exit_code), look.printed
         time.sleep(IN_FORCE_S)
         look.around()
         run(look, "lab exec", "orch-1 --id {lab} -- bgplb status")
@@ -172,6 +184,8 @@ def test_no_secret_comes_out_of_a_lab_whatever_befalls_it(look: Look, auth: Auth
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", MAKING_ONE)
 def test_no_secret_comes_out_of_a_command_that_makes_a_lab(look: Look, tmp_path: Path, name: str) -> None:
+    if name == "lab bench tenants" and not usermode.has_srv6():
+        pytest.skip("needs a kernel with SRv6: in a guest kernel, the lab's files and processes cannot be inspected")
     line = MAKING_ONE[name].format(folder=tmp_path)
     code = run(look, name, f"{line} --id {{lab}}")
     if code == MissingPrerequisite.exit_code:

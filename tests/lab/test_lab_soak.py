@@ -3,7 +3,8 @@
 from typing import Any
 
 import pytest
-from bgplb_lab import scenario, soak
+from bgplb_lab import demo
+from bgplb_lab.benchmarks import soak
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.lab import Lab
 
@@ -24,7 +25,7 @@ def test_what_is_left_is_seen(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Each kind of thing, planted by hand between two looks."""
     before = soak.inventory(whole_lab)
     held = soak.leases(whole_lab)
-    edge = scenario.EDGE
+    edge = demo.EDGE
     device = next(name for name in before[f"links of {edge}"] if name.startswith("bgplb-g"))
     peer = next(line.split()[1] for line in before[f"AllowedIPs of {edge}"] if line.startswith(device))
     for argv in (
@@ -56,9 +57,9 @@ def _allow(lab: Lab, machine: str, before: soak.Inventory, device: str, peer: st
 @pytest.mark.parametrize(
     ("left", "end_mb", "word"),
     [
-        ({"leases": ["1 more"]}, {"edge": 100.0}, "left leases"),
+        ({"leases": ["1 more"]}, {"edge": 100.0}, "leaked leases"),
         ({}, {"edge": 105.1}, "edge grew"),
-        ({}, {}, "edge ended"),
+        ({}, {}, "edge exited"),
     ],
 )
 def test_failures_are_named(left: dict[str, list[str]], end_mb: dict[str, float], word: str) -> None:

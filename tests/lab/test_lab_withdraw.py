@@ -11,11 +11,12 @@ from typing import Any
 
 import pytest
 import yaml
-from bgplb_lab import control, faults
+from bgplb_lab import control
+from bgplb_lab.demo import EDGE, OWNER, READY_TIMEOUT_S, settled_at_owner
 from bgplb_lab.errors import MissingPrerequisite
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
-from bgplb_lab.scenario import EDGE, OWNER, READY_TIMEOUT_S, settled_at_owner
 
 from tests.lab.under_fault import DETECTION_MS, OTHER, moved, suffer, went
 

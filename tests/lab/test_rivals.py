@@ -6,11 +6,12 @@ from ipaddress import ip_interface
 from pathlib import Path
 
 import pytest
-from bgplb_lab import control, rivals, rivals_bench
+from bgplb_lab import control
+from bgplb_lab.benchmarks import rivals, rivals_bench
+from bgplb_lab.benchmarks.rivals_bench import Turn
+from bgplb_lab.demo import EDGE, OWNER
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.lab import port_name
-from bgplb_lab.rivals_bench import Turn
-from bgplb_lab.scenario import EDGE, OWNER
 from bgplb_lab.topology import Machine
 from rich.console import Console
 
@@ -91,7 +92,7 @@ def test_the_table_has_median_and_worst_of_every_turn() -> None:
     assert rows == [
         ["power cut, outage (ms)", "120, 150", "150, 150"],
         ["cluster LAN lost, outage (ms)", "190, > 3000", "> 3000, > 3000"],
-        ["power cut, outage / floor", "1.20, 1.50", "1.50, 1.50"],
+        ["power cut, outage / baseline", "1.20, 1.50", "1.50, 1.50"],
         ["planned move, probes lost", "0, 3", "3, 3"],
     ]
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import yaml
-from bgplb_lab import scale
+from bgplb_lab.benchmarks import scale
 from bgplb_lab.errors import LabError
 
 

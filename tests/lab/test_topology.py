@@ -10,8 +10,10 @@ from ipaddress import ip_interface
 from pathlib import Path
 
 import pytest
-from bgplb_lab import cluster, configs, egress, floor, standard
+from bgplb_lab import cluster, configs, standard
 from bgplb_lab.addresses import FLOOR_PREFIX, SITES
+from bgplb_lab.egress import demo as egress
+from bgplb_lab.guest import route_monitor
 from bgplb_lab.lab import WRITTEN, port_name
 from bgplb_lab.standard import Options
 from bgplb_lab.topology import Auth, Machine, Programs, Role
@@ -166,7 +168,7 @@ def route_message(kind: int, prefix: str, table: int) -> bytes:
 def test_the_route_listener_reads_tables_above_255_and_skips_other_messages() -> None:
     data = route_message(25, FLOOR_PREFIX, 10177) + route_message(20, "10.0.0.0/8", 254)
     data += route_message(24, "192.0.2.0/26", 254)
-    assert list(floor.route_changes(data)) == [
+    assert list(route_monitor.route_changes(data)) == [
         {"event": "del", "table": 10177, "prefix": FLOOR_PREFIX, "device": 9},
         {"event": "new", "table": 254, "prefix": "192.0.2.0/26", "device": 9},
     ]
@@ -174,21 +176,21 @@ def test_the_route_listener_reads_tables_above_255_and_skips_other_messages() ->
 
 def test_the_route_listener_stamps_a_whole_burst_before_it_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writing a thousand changes takes time that the move, whose end is measured, would miss."""
-    monkeypatch.setattr(floor, "QUIET_S", 0.3)
+    monkeypatch.setattr(route_monitor, "QUIET_S", 0.3)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
     with ours, theirs:
         theirs.send(b"first")
         later = threading.Timer(0.1, theirs.send, [b"second"])
         later.start()
-        (first_ns, first), (second_ns, second) = floor.burst(ours)
+        (first_ns, first), (second_ns, second) = route_monitor.burst(ours)
         later.join()
         assert (first, second) == (b"first", b"second")
         assert first_ns < second_ns
-        monkeypatch.setattr(floor, "LONGEST_NS", 0)
+        monkeypatch.setattr(route_monitor, "LONGEST_NS", 0)
         theirs.send(b"third")
         theirs.send(b"fourth")
-        assert len(floor.burst(ours)) == 1, "what never ends is written all the same"
+        assert len(route_monitor.burst(ours)) == 1, "what never ends is written all the same"
 
 
 def test_a_torn_message_ends_the_reading() -> None:
-    assert list(floor.route_changes(bytes(40))) == []
+    assert list(route_monitor.route_changes(bytes(40))) == []

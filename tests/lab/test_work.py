@@ -7,7 +7,7 @@ from asyncio.subprocess import PIPE
 from pathlib import Path
 from typing import cast
 
-from bgplb_lab import sessions
+from bgplb_lab.guest import sessions
 
 LATE_S, LOST = 0.1, 3
 

@@ -6,11 +6,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from bgplb_lab import control, faults, observe
+from bgplb_lab import control, observe
 from bgplb_lab.counting import Counts
+from bgplb_lab.demo import EDGE, OWNER
+from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
-from bgplb_lab.scenario import EDGE, OWNER
 from bgplb_lab.topology import Profile
 
 OTHER = "gw-b"

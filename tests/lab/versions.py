@@ -1,41 +1,31 @@
 """Another version of bgplb in a lab, and the change of every daemon from one to the other under a client's probes."""
 
-import os
-import subprocess
+import time
 from functools import partial
 from pathlib import Path
 
-import pytest
 from bgplb_lab import control, observe
+from bgplb_lab.demo import MOVE_TIMEOUT_S, READY_TIMEOUT_S, move_pool
 from bgplb_lab.errors import LabError
-from bgplb_lab.fault_services import stopped
+from bgplb_lab.faults.services import stopped
 from bgplb_lab.lab import Lab
-from bgplb_lab.scenario import MOVE_TIMEOUT_S, move_pool
 from bgplb_lab.topology import Role
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+from tests.compat.releases import PREVIOUS, install
+from tests.pinned import outside_time_limit
+
 END_S = 20.0
-OLDEST = "e7432c539420579117988aa0dc5b0e50b1f31825"
-"""Agents from before it could lose packets right after their start: no newer version can help that."""
 
 
-def git(*arguments: str) -> str:
-    """What it prints; nothing where it fails."""
-    done = subprocess.run(["git", "-C", str(REPOSITORY), *arguments], capture_output=True, text=True, check=False)
-    return done.stdout.strip()
+def other_version(folder: Path, commit: str = PREVIOUS) -> str:
+    """Install a release in a folder, and return its command."""
+    with outside_time_limit():
+        return install(commit, folder)
 
 
-def other_version(folder: Path) -> str:
-    """The command of another version, made in a folder: BGPLB_FROM, the newest tag, or up to 50 commits ago."""
-    commit = os.environ.get("BGPLB_FROM") or git("describe", "--tags", "--abbrev=0")
-    commit = commit or git("rev-list", "--max-count=50", "--first-parent", f"{OLDEST}^..HEAD").rpartition("\n")[2]
-    if not commit:
-        pytest.skip("needs the repository's history, for another version")
-    subprocess.run(["git", "clone", "-q", "--shared", str(REPOSITORY), str(folder)], check=True)
-    subprocess.run(["git", "-C", str(folder), "checkout", "-q", commit], check=True)
-    subprocess.run(["make", "setup"], cwd=folder, check=True, capture_output=True, timeout=600)
-    print(f"the other version is {commit}")
-    return str(folder / ".venv/bin/bgplb")
+def registrations(lab: Lab, machine: str) -> int:
+    """How often the machine's daemon has registered. Its keys in etcd outlive it, so they do not show a restart."""
+    return sum(log.read_bytes().count(b'"registered"') for log in lab.log_folder(machine).glob("*.log"))
 
 
 def put_in_place(lab: Lab, machine: str, bgplb: str) -> None:
@@ -43,8 +33,10 @@ def put_in_place(lab: Lab, machine: str, bgplb: str) -> None:
     (service,) = [each for each in lab.topology.machines[machine].services if Path(each.argv[0]).name == "bgplb"]
     lab.command(machine, {"cmd": "stop", "name": service.name})
     control.wait_for(f"{service.name} on {machine} to end", partial(stopped, lab, machine, service.name), END_S)
+    before = registrations(lab, machine)
     argv = [bgplb if Path(word).name == "bgplb" else word for word in service.command]
     lab.command(machine, {"cmd": "add", "service": {"name": service.name, "argv": argv, "restart_after_s": 1.0}})
+    control.wait_for(f"{machine} to register", lambda: registrations(lab, machine) > before or None, 2 * END_S)
     observe.wait_settled(lab, 2 * MOVE_TIMEOUT_S)
 
 
@@ -61,17 +53,19 @@ def moved(lab: Lab) -> bool | None:
 
 
 def in_order(lab: Lab) -> list[str]:
-    """As docs/upgrades.md has it: orchestrators, edges, gateways, the one that serves last, and compute nodes."""
+    """The documented upgrade order: orchestrators (leader last), edges, gateways (owner last), compute nodes."""
     owner = observe.pool(lab)["owner"]
     gateways = sorted(lab.topology.gateways, key=lambda name: name == owner)
-    return [*lab.topology.orchestrators, *lab.topology.edges, *gateways, *lab.topology.having(Role.COMPUTE)]
+    leader = (observe.replica(lab, {"cmd": "status"})["leader"] or {}).get("name")
+    orchestrators = sorted(lab.topology.orchestrators, key=lambda name: name == leader)
+    return [*orchestrators, *lab.topology.edges, *gateways, *lab.topology.having(Role.COMPUTE)]
 
 
 def change_all(lab: Lab, bgplb: str, machines: list[str]) -> None:
     """Give every daemon that version, one machine after the other, and move the pool while both are there."""
     for machine in machines:
-        print(f"{machine} gets {bgplb}", flush=True)
+        print(f"{time.strftime('%T')} {machine} gets {bgplb}", flush=True)
         put_in_place(lab, machine, bgplb)
         if machine in lab.topology.edges:
-            control.wait_for("a move between two versions", partial(moved, lab), MOVE_TIMEOUT_S)
-            observe.wait_settled(lab, MOVE_TIMEOUT_S)
+            control.wait_for("a move between two versions", partial(moved, lab), READY_TIMEOUT_S)
+            observe.wait_settled(lab, READY_TIMEOUT_S)

@@ -10,7 +10,7 @@ from fsm.effects import Write
 from fsm.invariants import epochs_have_one_owner
 from fsm.places import DesiredPlace, MachineId
 from fsm.records import AgentBase, Request
-from orchestrator.leader.interpret import chunks
+from orchestrator.leader.transactions import chunks
 from orchestrator.leader.writes import Batch
 from orchestrator.store.port import MAX_TXN_OPS, Delete, Indeterminate, Op, Put, TxnResult, Unavailable
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, pool, settled
@@ -265,7 +265,7 @@ async def test_a_group_of_many_gateways_is_served() -> None:
     leader.offer(group(*names))
     world.expire("node", owner or "")
     await world.round(leader, ticks=3)
-    assert [key for key in world.present() if "web" in key] == []
+    assert world.leftovers() == []
 
 
 async def test_a_store_that_fails_is_tried_again_and_said_once() -> None:
@@ -296,7 +296,7 @@ async def test_a_deletion_whose_answer_is_lost_ends_well() -> None:
         world.obey()
         await leader.turn()
     await world.round(leader, ticks=2)
-    assert [key for key in world.present() if "web" in key] == []
+    assert world.leftovers() == []
 
 
 async def test_a_write_that_is_applied_long_after_its_answer_was_lost_gives_no_number_twice() -> None:

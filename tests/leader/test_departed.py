@@ -93,7 +93,7 @@ async def test_a_pool_is_deleted_while_its_gateway_is_dead() -> None:
     leader.offer(group())
     await world.round(leader, ticks=6, step_s=0.5)
     assert world.edges["edge-1"].routes["web"] is None
-    assert [key for key in world.present() if "/web" in key and "/observed/" not in key] == []
+    assert [key for key in world.leftovers() if "/observed/" not in key] == []
 
 
 async def test_a_gateway_of_two_groups_is_told_of_both_and_one_that_changed_groups_of_the_new_one() -> None:

@@ -138,7 +138,7 @@ async def test_a_deleted_pool_leaves_no_key() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     leader.offer(group(), MAIL)
     await world.round(leader, ticks=4)
-    assert [key for key in world.present() if "web" in key] == []
+    assert world.leftovers() == []
     assert world.edges["edge-1"].routes["web"] is None
     assert world.state("mail")[0] == "ActiveHealthy"
     leader.offer(group())
@@ -146,14 +146,15 @@ async def test_a_deleted_pool_leaves_no_key() -> None:
     leader.offer()
     await world.round(leader, ticks=4)
     left = {key.split("/")[3] for key in world.present()} - {"agents", "heartbeats", "leader"}
-    assert left == {"counter", "spec", "observed"}, world.present()
+    assert left == {"counter", "spec", "observed", "history"}, world.present()
     agents = [("edge", "edge-1"), ("node", "gw-a"), ("node", "gw-b")]
     for agent in agents:
         log = (change for _, changes in world.server.log for change in changes)
         told = [change.value for change in log if change.key == KEYS.desired(*agent, "group", "group")]
         assert told[-2:] == [encode(AgentBase()), None], "told that it is let go: a key that is gone says nothing"
     assert [gateway.tunnels for gateway in world.gateways.values()] == [0, 0]
-    assert world.present("spec") == [KEYS.spec("Identity", f"{role}.{name}") for role, name in agents]
+    specs = [key for key in world.present("spec") if "/DeletedPool/" not in key]
+    assert specs == [KEYS.spec("Identity", f"{role}.{name}") for role, name in agents]
 
 
 async def test_a_pool_that_comes_back_after_its_deletion_starts_anew_above_its_old_numbers() -> None:
@@ -232,7 +233,7 @@ async def test_a_new_leader_finishes_what_a_dead_one_began_at_every_point(how: s
         heir.offer(group(), *(() if how == "delete" else (WEB,)))
         await world.round(heir, ticks=12)
         if how == "delete" and not world.present("machines"):
-            assert [key for key in world.present() if "web" in key] == []
+            assert world.leftovers() == []
         elif how == "delete":
             # It died before the order was on record: a folder orders nothing.
             assert at == 1 and not applied

@@ -10,10 +10,10 @@ import pytest
 
 from fsm.fence import FenceState
 from fsm.records import AgentBase, AgentRecord, EdgePoolReport, NodePoolReport, NodeReport, Notes, Plan, Request
-from orchestrator.leader.docket import ASKED_AT_ONCE
+from orchestrator.leader.housekeeping import ASKED_AT_ONCE
 from orchestrator.store.admission import MOST_AHEAD
-from orchestrator.store.pace import AGAIN_AFTER_S, AT_ONCE
 from orchestrator.store.port import Put
+from orchestrator.store.rate_limit import AGAIN_AFTER_S, AT_ONCE
 from tests.agents.fakes import key_of
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, pool, settled
 
@@ -40,7 +40,7 @@ async def test_an_edge_moves_nothing_at_the_others() -> None:
     world.put(KEYS.observed("edge", "edge-2", "pool", "web"), say)
     await world.round(leader, ticks=8)
     assert world.machine().epoch == record.epoch, "a number that nobody gave"
-    assert any("under a number that nobody gave it" in problem for problem in leader.loop.problems())
+    assert any("an epoch that was never allocated" in problem for problem in leader.loop.problems())
 
     leader.offer(group(edges=("edge-1", "edge-2")), WEB, MAIL)
     await world.round(leader, ticks=8)
@@ -250,13 +250,13 @@ KEY = key_of("gw-b").encode()
 @pytest.mark.parametrize(
     ("more", "why"),
     [
-        (b',"x":' + b"[" * 1500 + b"]" * 1500, "too many brackets"),
+        (b',"x":' + b"[" * 1500 + b"]" * 1500, "nested too deeply"),
         (b',"highest_epoch":' + b"9" * 4300, "highest_epoch"),
-        (b',"highest_epoch":1000000000', "numbers are given to edges alone"),
-        (b',"lan_address":"gw-b.example"', "is no IP address"),
-        (b',"name":"gw-a"', "its name is 'gw-a', and by its key 'gw-b'"),
-        (b',"role":"edge"', "its role is 'edge', and by its key 'node'"),
-        (b',"version":"' + b"1" * 100_000 + b'"', "bytes, at most 16384 are read"),
+        (b',"highest_epoch":1000000000', "only edges report an epoch"),
+        (b',"lan_address":"gw-b.example"', "is not an IP address"),
+        (b',"name":"gw-a"', "its name is 'gw-a', but its key says 'gw-b'"),
+        (b',"role":"edge"', "its role is 'edge', but its key says 'node'"),
+        (b',"version":"' + b"1" * 100_000 + b'"', "bytes, at most 16384 are allowed"),
     ],
 )
 async def test_a_registration_that_says_what_it_may_not_is_left_out(more: bytes, why: str) -> None:
@@ -296,7 +296,7 @@ async def test_a_request_with_another_id_than_its_key_is_left_out(id_: str) -> N
     world.put(KEYS.request("x"), Request(id_, "drain", "web", reason="r", at_ms=1))
     await world.round(leader, ticks=12)
     assert world.machine() == before
-    assert f"its id is {id_!r}, and by its key 'x'" in leader.loop.problems()[0]
+    assert f"its id is {id_!r}, but its key says 'x'" in leader.loop.problems()[0]
 
 
 async def test_thousands_of_requests_are_answered_some_at_a_time() -> None:

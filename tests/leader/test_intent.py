@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import AgentBase, EdgeGatewaySpec, EdgePool, PoolSpec
+from fsm.features import PER_FAMILY_HEALTH
+from fsm.records import AgentBase, AgentRecord, EdgeGatewaySpec, EdgePool, PoolSpec
 from orchestrator.config.problems import Problem
-from orchestrator.intent.reading import Intent
+from orchestrator.intent.loader import Intent
 from orchestrator.store.port import TxnResult
 from orchestrator.store.records import decode
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, pool, settled
@@ -62,7 +63,7 @@ async def test_what_does_not_change_is_not_written() -> None:
     assert after == before
 
 
-async def test_ipv6_comes_with_the_first_pool_that_has_it_and_stays() -> None:
+async def test_ipv6_comes_with_the_first_pool_that_has_it_and_goes_with_the_last() -> None:
     world, leader = await settled()
     spec = KEYS.spec("EdgeGateway", group().name)
     assert not world.read(spec, EdgeGatewaySpec).ipv6
@@ -73,8 +74,13 @@ async def test_ipv6_comes_with_the_first_pool_that_has_it_and_stays() -> None:
     assert probe_ipv6(world) == {"fd78::1", "fd78::2"}
     leader.offer(group(), WEB, MAIL)
     await world.round(leader, ticks=4)
-    assert world.read(spec, EdgeGatewaySpec).ipv6
-    assert probe_ipv6(world) == {"fd78::1", "fd78::2"}
+    assert probe_ipv6(world) == {"fd78::1", "fd78::2"}, "an older edge agent would take their removal for a failure"
+    edge = KEYS.agent("edge", "edge-1")
+    world.put(edge, replace(world.read(edge, AgentRecord), capabilities=(PER_FAMILY_HEALTH,)))
+    leader.offer(group(), WEB, MAIL)
+    await world.round(leader, ticks=4)
+    assert not world.read(spec, EdgeGatewaySpec).ipv6
+    assert probe_ipv6(world) == {""}
 
 
 async def test_one_bad_reading_keeps_the_last_good_one_and_is_reported() -> None:

@@ -2,8 +2,8 @@
 
 from fsm.records import AgentRecord, Notes
 from orchestrator.config.problems import Problem
-from orchestrator.intent.reading import Intent
-from orchestrator.leader.notes import FORGOTTEN_AFTER_MS
+from orchestrator.intent.loader import Intent
+from orchestrator.leader.leader_status import FORGOTTEN_AFTER_MS
 from orchestrator.store.election import ROLE
 from tests.leader.model import KEYS, World, settled
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import AgentRecord, Request
-from orchestrator.leader import docket
-from orchestrator.leader.docket import REQUEST_KEPT_S
+from orchestrator.leader import housekeeping
+from orchestrator.leader.housekeeping import REQUEST_KEPT_S
 from tests.agents.fakes import key_of
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, settled
 
@@ -114,7 +114,7 @@ async def test_a_pool_that_is_not_at_rest_is_not_moved() -> None:
     world.power_cut("gw-b")
     await world.round(leader, ticks=2)
     stranded = await asked(world, leader, "drain", "web")
-    assert stranded.answer == "pool web is Stranded: it moves by itself once a gateway is ready"
+    assert stranded.answer == "pool web is Stranded: it fails over once a gateway is ready"
 
 
 async def test_hold_and_release_twice() -> None:
@@ -155,7 +155,7 @@ async def test_gateway_drain_twice_and_undrain_of_one_that_is_not() -> None:
     assert (early.accepted, early.answer) == (False, "gateway gw-a is not drained")
     owner = world.machine().owner or ""
     first = await asked(world, leader, "gateway-drain", owner)
-    assert (first.accepted, first.answer) == (True, f"gateway {owner} gets no pool any more; it has web to hand over")
+    assert (first.accepted, first.answer) == (True, f"gateway {owner} takes no new pools; it has web to hand over")
     again = await asked(world, leader, "gateway-drain", owner)
     assert again.accepted, "somebody may want to wait once more"
 
@@ -235,13 +235,13 @@ async def test_a_request_is_taken_up_by_the_next_leader_when_the_first_died_over
 
 async def test_the_newest_answered_requests_stay_and_others_go_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
     """They alone tell why a gateway was undrained, or an order was refused."""
-    monkeypatch.setattr(docket, "REQUESTS_KEPT", 2)
+    monkeypatch.setattr(housekeeping, "REQUESTS_KEPT", 2)
     world, leader = await settled()
     for verb in ("hold", "release", "hold"):
         await asked(world, leader, verb, "web")
     assert len(world.present("requests")) == 3
     await world.round(leader, ticks=3, step_s=REQUEST_KEPT_S / 2 + 1)
-    assert len(world.present("requests")) == len(leader.loop._docket._answered_s) == 2, (
+    assert len(world.present("requests")) == len(leader.loop._housekeeping._answered_s) == 2, (
         "nor does the leader remember the one that is gone"
     )
 
@@ -275,7 +275,7 @@ async def test_a_drill_silences_the_owner_once() -> None:
     name = world.ask("gateway-silence", owner, reason="test", by="ann")
     await leader.turn()
     answer = world.answer(name)
-    assert (answer.accepted, answer.answer) == (True, f"gateway {owner} plays dead for 5 s; it has web")
+    assert (answer.accepted, answer.answer) == (True, f"gateway {owner} simulates a failure for 5 s; it carries web")
     key = KEYS.desired("node", owner, "drill", "silence")
     assert key in world.server.items
     await world.round(leader, ticks=2)

@@ -86,6 +86,26 @@ BgplbLargePacketsLost:
   quiet:
     'bgplb_probe_full_size{instance="edge-1",gateway="gw-a",word="failing"}': '1x10'
     'bgplb_probe{instance="edge-1",gateway="gw-a",word="passing"}': '0x10'
+BgplbFlowsUnprotected:
+  at: 3m
+  fires:
+    'bgplb_pool_condition{pool="web",type="FlowsUnprotected"}': '1x10'
+  quiet:
+    'bgplb_pool_condition{pool="web",type="Suspect"}': '1x10'
+BgplbSyncPeerBehind:
+  at: 7m
+  fires:
+    'bgplb_conntrack_peer_encrypted{instance="gw-a",peer="gw-b"}': '1x10'
+    'bgplb_conntrack_peer_state{instance="gw-a",peer="gw-b",state="lagging"}': '1x3 stale'
+    'bgplb_conntrack_peer_state{instance="gw-a",peer="gw-b",state="silent"}': '_x4 1x6'
+  quiet:
+    'bgplb_conntrack_peer_state{instance="gw-a",peer="gw-b",state="ok"}': '1x10'
+BgplbSyncUnencrypted:
+  at: 250m
+  fires:
+    'bgplb_conntrack_peer_encrypted{instance="gw-a",peer="gw-b"}': '0x260'
+  quiet:
+    'bgplb_conntrack_peer_encrypted{instance="gw-a",peer="gw-b"}': '0x60 1x200'
 BgplbPortsRunOut:
   at: 3m
   fires:
@@ -104,3 +124,22 @@ BgplbCertificateEnds:
     'bgplb_certificate_expires_timestamp_seconds{instance="edge-1",file="/etc/bgplb/etcd.pem"}': '2000000x100'
   quiet:
     'bgplb_certificate_expires_timestamp_seconds{instance="edge-1",file="/etc/bgplb/etcd.pem"}': '8000000x100'
+BgplbPoolUnserved:
+  at: 1m
+  fires:
+    'bgplb_pool_condition{pool="web",type="EdgeDown"}': '1x10'
+  quiet:
+    'bgplb_pool_condition{pool="web",type="EdgeUnreachable"}': '1x10'
+BgplbNoEdge:
+  at: 2m
+  fires:
+    'up{job="bgplb-edge",instance="edge-1"}': '0x10'
+  quiet:
+    'up{job="bgplb-edge",instance="edge-1"}': '0x10'
+    'up{job="bgplb-edge",instance="edge-2"}': '1x10'
+BgplbServiceDegraded:
+  at: 7m
+  fires:
+    'bgplb_pool_condition{pool="web",type="ServiceDegraded"}': '1x10'
+  quiet:
+    'bgplb_pool_condition{pool="web",type="Suspect"}': '1x10'

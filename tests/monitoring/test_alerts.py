@@ -19,7 +19,9 @@ CASES: dict[str, Any] = yaml.safe_load(Path(__file__).with_name("cases.yaml").re
 
 def metrics() -> dict[str, set[str]]:
     """Every metric that a daemon has, as Prometheus names it, with its labels, by the generated page."""
-    rows = re.findall(r"^\| `(bgplb_\w+)` \| \w+ \| (.*?) \|", (REPOSITORY / "docs" / "metrics.md").read_text(), re.M)
+    rows = re.findall(
+        r"^\| `(bgplb_\w+)` \| \w+ \| (.*?) \|", (REPOSITORY / "docs/reference/metrics.md").read_text(), re.M
+    )
     return {name: set(re.findall(r"`(\w+)`", labels)) | {"instance", "job"} for name, labels in rows}
 
 
@@ -35,7 +37,7 @@ def test_every_metric_exists_with_its_labels() -> None:
     assert len(asked) > 25
     for place, (expression, legend) in asked.items():
         found = re.findall(r"\b(bgplb_\w+)(?:\{(.*?)\})?", expression)
-        assert found or expression.startswith("up{"), place
+        assert found or "up{" in expression, place
         for name, selector in found:
             assert name in known, f"{place}: there is no {name}"
             assert set(re.findall(r"(\w+)=", selector)) <= known[name], f"{place}: {name} has {known[name]}"
@@ -45,8 +47,8 @@ def test_every_metric_exists_with_its_labels() -> None:
 
 def test_each_alert_has_a_case_and_a_page_that_says_what_to_do() -> None:
     assert CASES.keys() == RULES.keys()
-    page = (REPOSITORY / "docs" / "monitoring.md").read_text()
-    assert re.findall(r"^### (\w+)$", page, re.M) == list(RULES), "in the same order"
+    page = (REPOSITORY / "docs" / "operations.md").read_text()
+    assert re.findall(r"^#+ (Bgplb\w+)$", page, re.M) == list(RULES), "in the same order"
 
 
 @pytest.mark.servers
@@ -78,7 +80,7 @@ def expected(alert: str, fires: bool, series: dict[str, str]) -> list[dict[str, 
     labels = dict(re.findall(r'(\w+)="(.*?)"', next(iter(series))))
     if "by (pool)" in rule["expr"] and not rule["expr"].startswith("bgplb"):
         labels = {"pool": labels["pool"]}
-    elif "sum(" in rule["expr"]:
+    elif "sum(" in rule["expr"] or rule["expr"].startswith("max("):
         labels = {}
     summary = re.sub(r"\{\{ \$labels\.(\w+) \}\}", lambda found: labels[found[1]], rule["annotations"]["summary"])
     summary = summary.replace("{{ $value | humanizeDuration }}", "4m 0s")

@@ -1,29 +1,42 @@
 """The Debian packages of this commit, and a Debian to install them on: both are made for the first who asks."""
 
+import fcntl
 import functools
+import os
+import platform
 import subprocess
 import sys
+import uuid
 from pathlib import Path
 
-from tests.pinned import pinned
+from tests.pinned import MAKING_S, outside_time_limit, pinned
 from tests.style.sources import REPOSITORY
 
 
 def build(repository: Path) -> list[Path]:
     """All packages, as `make packages` builds them in a clone."""
     command = [sys.executable, str(repository / "deploy/debian/build.py")]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    with outside_time_limit():
+        done = subprocess.run(command, timeout=MAKING_S, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return sorted((repository / "build/packages").glob("*.deb"))
 
 
 @functools.cache
 def packages() -> list[Path]:
-    """Those of this clone."""
-    return build(REPOSITORY)
+    """This checkout's packages, built once per test run: a second build would delete them under another worker."""
+    run = os.environ.get("PYTEST_XDIST_TESTRUNUID") or uuid.uuid4().hex
+    stamp = REPOSITORY / "build/packages.run"
+    stamp.parent.mkdir(exist_ok=True)
+    with outside_time_limit(), stamp.open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if stamp.read_text() != run:
+            build(REPOSITORY)
+            stamp.write_text(run)
+    return sorted((REPOSITORY / "build/packages").glob("*.deb"))
 
 
 @functools.cache
 def debian() -> str:
-    """The folder with the system; skips by name where it can't be made."""
-    return pinned("debian")
+    """A minimal root file system of the release that the packages are built for; skips if it cannot be made."""
+    return pinned("debian13" if platform.freedesktop_os_release().get("VERSION_ID") == "13" else "debian")

@@ -9,13 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.version import build_version
 from tests.packages.built import build, packages
 from tests.style.sources import REPOSITORY
 
 pytestmark = [pytest.mark.servers, pytest.mark.timeout(600)]
-
-GLIBC = (2, 36)
-"""Debian 12's."""
 
 
 @pytest.fixture(scope="module")
@@ -30,21 +28,25 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_they_have_exactly_the_locked_set(unpacked: Path) -> None:
     lock = (REPOSITORY / "requirements-run.lock").read_text()
     locked = {name.lower(): version for name, version in re.findall(r"^([\w.-]+)==(\S+)", lock, re.MULTILINE)}
-    (place,) = unpacked.glob("usr/lib/bgplb/lib/python3.11/site-packages")
+    (place,) = unpacked.glob("usr/lib/bgplb/lib/python3.*/site-packages")
     found = {re.sub(r"[-_.]+", "-", each.name).lower(): each.version for each in distributions(path=[str(place)])}
+    assert found["bgplb"] == build_version(place) == build_version()
     del locked["setuptools"], found["bgplb"]  # what only builds, and what was built
     assert found == locked
 
 
-def test_debian_12_can_load_all_of_it(unpacked: Path) -> None:
+def test_the_declared_c_library_can_load_all_of_it(unpacked: Path) -> None:
     tags = [tag for wheel in unpacked.rglob("WHEEL") for tag in re.findall(r"^Tag: (.*)", wheel.read_text(), re.M)]
     needed = {(int(major), int(minor)) for major, minor in re.findall(r"manylinux_(\d+)_(\d+)_", " ".join(tags))}
     assert needed
-    assert max(needed) <= GLIBC
+    (main,) = (package for package in packages() if package.name.startswith("bgplb_"))
+    depends = subprocess.check_output(["dpkg-deb", "--field", main, "Depends"], text=True)
+    (declared,) = re.findall(r"libc6 \(>= (\d+)\.(\d+)\)", depends)
+    assert max(needed) <= tuple(map(int, declared))
 
 
 def test_nothing_of_the_machine_that_built_them_is_in_them(unpacked: Path) -> None:
-    ours = [str(REPOSITORY), sys.prefix, sys.base_prefix, "bgplb-packages-"]
+    ours = {str(REPOSITORY), sys.prefix, sys.base_prefix, "bgplb-packages-"} - {"/usr"}
     named = {
         path: name
         for path in unpacked.rglob("*")

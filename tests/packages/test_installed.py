@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,10 +14,11 @@ from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(600)]
 
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 OLDER = "0~older"
 NOT_OURS = ("/dev", "/proc", "/run", "/sys", "/tmp", "/root", "/var/cache", "/var/lib/apt", "/var/lib/dpkg", "/var/log")
 """Where others keep account of what was installed."""
-NEEDED = ("adduser", "bird2", "etcd-client", "etcd-server", "nftables", "python3.11", "wireguard-go")
+NEEDED = ("adduser", "bird2", "etcd-client", "etcd-server", "nftables", f"python{PYTHON}", "wireguard-go")
 CONFIG = 'name: edge-1\netcd: {endpoints: ["http://127.0.0.1:2379"]}\n'
 COMPLETE = """\
 . /usr/share/bash-completion/completions/bgplb
@@ -69,15 +71,15 @@ def before(machine: SystemdMachine) -> set[str]:
 def test_installing_starts_and_enables_nothing(machine: SystemdMachine, before: set[str]) -> None:
     machine.type("apt-get install ./*.deb", "/root/older")
     units = machine.run("systemctl", "list-unit-files", "--no-legend", "bgplb*").split("\n")[:-1]
-    assert len(units) == 4
-    assert {line.split()[1] for line in units} == {"disabled"}
+    assert len(units) == 8
+    assert {line.split()[1] for line in units} == {"disabled", "static"}
     assert machine.run("systemctl", "list-units", "--all", "--no-legend", "bgplb*") == ""
     machine.run("systemd-analyze", "verify", "--man=no", *(line.split()[0] for line in units))
 
 
 def test_the_program_runs_with_debians_python(machine: SystemdMachine) -> None:
-    assert re.match(r"bgplb \S+, Python 3\.11\.", machine.run("bgplb", "version"))
-    assert "no file of bgplb" in machine.ask("bgplb", "doctor").stdout
+    assert re.match(rf"bgplb \S+, Python {PYTHON}\.", machine.run("bgplb", "version"))
+    assert "no bgplb configuration" in machine.ask("bgplb", "doctor").stdout
     assert machine.run("bash", "-c", COMPLETE) == "drain\n"
     for package, role in (("orchestrator", "orchestrator"), ("edge", "edge-agent"), ("gateway", "node-agent")):
         machine.run("bgplb", "config", "check", role, f"/usr/share/doc/bgplb-{package}/examples/{role}.yaml")
@@ -97,6 +99,8 @@ def test_an_upgrade_leaves_a_running_agent_alone_and_says_so(machine: SystemdMac
 
 
 def test_removing_takes_the_machine_out_and_leaves_its_configuration(machine: SystemdMachine) -> None:
+    machine.run("systemctl", "enable", "--now", "bgplb-join.socket")
+    machine.run("systemctl", "enable", "bgplb-renew.timer")
     machine.run("apt-get", "remove", "bgplb*")
     assert machine.run("systemctl", "list-units", "--all", "--no-legend", "bgplb*") == ""
     assert machine.read("/etc/bgplb/edge-agent.yaml") == CONFIG
@@ -105,9 +109,14 @@ def test_removing_takes_the_machine_out_and_leaves_its_configuration(machine: Sy
 
 def test_purging_leaves_what_the_operator_wrote_and_nothing_else(machine: SystemdMachine, before: set[str]) -> None:
     machine.write("/etc/bgplb/etcd.key", "a key\n", 0o600)
-    machine.run("chown", "bgplb", "/etc/bgplb/etcd.key")
+    machine.run("systemd-sysusers", "--inline", "u bgplb-join - bgplb")
+    machine.write("/etc/systemd/system/bgplb-join.socket.d/bgplb-site.conf", "[Socket]\n")
+    machine.run("chown", "bgplb:bgplb-join", "/etc/bgplb/etcd.key")
     machine.run("install", "--directory", "--owner=bgplb", "/var/lib/bgplb-orchestrator")
+    unit = "[Service]\nExecStart=true\n[Install]\nWantedBy=multi-user.target\n"
+    machine.write("/etc/systemd/system/bgplb-firewall.service", unit)
+    machine.run("systemctl", "enable", "bgplb-firewall")
     machine.run("apt-get", "purge", "bgplb*")
-    assert machine.run("stat", "--format=%U", "/etc/bgplb/etcd.key") == "root\n"
+    assert machine.run("stat", "--format=%U:%G", "/etc/bgplb/etcd.key") == "root:root\n"
     assert everything(machine) - before == {"/etc/bgplb", "/etc/bgplb/edge-agent.yaml", "/etc/bgplb/etcd.key"}
     assert before - everything(machine) == set()

@@ -11,7 +11,7 @@ from types import ModuleType
 import pytest
 
 from dataplane.host.programs import PACKAGES
-from orchestrator.doctor.machine import NEEDED
+from orchestrator.doctor.host import NEEDED
 from tests.style.sources import REPOSITORY
 
 FOLDER = REPOSITORY / "deploy" / "debian"
@@ -65,3 +65,11 @@ def test_no_script_enables_or_starts_anything() -> None:
 def test_an_agents_package_asks_for_what_an_agent_starts(name: str) -> None:
     asked = " ".join(re.findall(r"^(?:Depends|Recommends): (.*)$", STANZAS[name], re.MULTILINE))
     assert {*(PACKAGES[program] for program in NEEDED), "bird2"} <= set(re.findall(r"[a-z][a-z0-9-]+", asked))
+    assert "bird2 | bird3 | bird," in asked, "these conflict: apt would remove an installed one that is not listed"
+
+
+def test_each_host_directory_has_the_dependencies_of_its_packages(build: ModuleType) -> None:
+    for names in build.HOSTS.values():
+        required = re.findall(r"(bgplb\S*) \(= @version@\)", "".join(STANZAS[name] for name in names))
+        assert "bgplb" in required
+        assert set(required) <= set(names)

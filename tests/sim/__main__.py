@@ -1,4 +1,4 @@
-"""`python -m tests.sim`: many trials, one again, or the hunt for a planted fault. `--help` lists the options."""
+"""`python -m tests.sim`: run many trials, replay one, or search for a planted fault."""
 
 import argparse
 import json
@@ -7,9 +7,11 @@ import sys
 import time
 from collections import Counter
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from tests.sim.aims import ROWS, Row
+from tests.sim.networks import CASES, network_task
 from tests.sim.planted import PLANTED
 from tests.sim.run import kind_of, run, shrunk, told, trials
 from tests.sim.stage import set_stage
@@ -18,7 +20,7 @@ from tests.sim.trial import Task, Verdict
 
 @dataclass
 class Tally:
-    """What many trials come to."""
+    """Totals over many trials."""
 
     seeds: int = 0
     virtual_s: float = 0.0
@@ -49,16 +51,18 @@ def options() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="this trial alone, with all that the daemons say")
     parser.add_argument("--only", default="", help="with --seed: the faults that happen, by number, such as 0,3")
     parser.add_argument("--plant", choices=PLANTED, default="", help="a fault of the product, to be found")
+    parser.add_argument("--network", choices=CASES, default="", help="this case, at round trips of 0 to 300 ms")
+    parser.add_argument("--egress", action="store_true", help="trials with compute nodes and egress policies")
     return parser.parse_args()
 
 
 def hunted(plant: str, seed: int) -> Task:
-    """The trial that shall find a planted fault."""
-    return Task(seed, way=PLANTED[plant].way, edges=PLANTED[plant].edges, plant=plant)
+    """The trial that should expose a planted fault."""
+    return Task(seed, way=PLANTED[plant].way, edges=PLANTED[plant].edges, plant=plant, egress=PLANTED[plant].egress)
 
 
 def hunt(plant: str, seeds: range) -> int:
-    """Look for a planted fault until an invariant tells of it, in a trial that passes without it."""
+    """Run trials until an invariant catches the planted fault, then check that the trial passes without it."""
     found: list[str] = []
     for count, seed in enumerate(seeds, 1):
         task = hunted(plant, seed)
@@ -75,18 +79,19 @@ def hunt(plant: str, seeds: range) -> int:
 def main() -> int:
     asked, tally, began_s = options(), Tally(), time.monotonic()
     set_stage(heard=asked.seed is not None)
+    task = partial(network_task, asked.network) if asked.network else partial(Task, egress=asked.egress)
     if asked.seed is not None:
         only = {int(number) for number in asked.only.split(",")} if asked.only else None
-        verdict = run(replace(hunted(asked.plant, asked.seed) if asked.plant else Task(asked.seed), only=only))
+        verdict = run(replace(hunted(asked.plant, asked.seed) if asked.plant else task(asked.seed), only=only))
         print(*verdict.said, told(verdict), sep="\n")
         return bool(verdict.found)
     seeds = range(asked.first, asked.first + asked.seeds)
     if asked.plant:
         return hunt(asked.plant, seeds)
-    for verdict in trials(map(Task, seeds), asked.beside):
+    for verdict in trials(map(task, seeds), asked.beside):
         tally.add(verdict)
         if verdict.found:
-            print(told(shrunk(Task(verdict.seed), verdict)), flush=True)
+            print(told(shrunk(task(verdict.seed), verdict)), flush=True)
         if tally.seeds % 100 == 0:
             print(f"{tally}; {time.monotonic() - began_s:.0f} s", flush=True)
     print(f"{tally}; {time.monotonic() - began_s:.0f} s")

@@ -22,7 +22,7 @@ ROWS: frozenset[Row] = frozenset(
     for source in row.sources
     if S.IDLE not in (source, row.dest) and row.event != E.BECAME_USED
 ).difference(NEVER)
-"""What a pool's history may tell: from, event, to. `Idle` is in the table, and nothing leads there yet."""
+"""The (from, event, to) steps that a simulated pool's history can contain."""
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ ENTERED_BY: dict[str, tuple[Step, ...]] = {
     S.HELD: (Step("hold", lasting=2.0),),
     S.TERMINATING: (REFUSES, Step("delete", 0.1)),
 }
-"""What leads to a state, and lets it last."""
+"""Steps that bring a pool into each state and keep it there."""
 
 BROUGHT_BY: dict[str, tuple[Step, ...]] = {
     E.ADDRESSES_CHANGED: (Step("renumber"),),
@@ -166,7 +166,7 @@ LASTS: dict[str, float] = {E.DEADLINE_PASSED: 3.0}
 
 
 def steps(row: Row) -> tuple[Step, ...]:
-    """What leads to a row."""
+    """The steps that make a pool take this row."""
     source, event, dest = row
     own = OWN_WAYS.get(row) or OWN_WAYS.get((source, event))
     if own is not None:
@@ -180,7 +180,7 @@ def steps(row: Row) -> tuple[Step, ...]:
 
 
 def size(row: Row) -> dict[str, int]:
-    """What an installation needs for it: one edge alone has plans, and one after the other takes three gateways."""
+    """The installation size that a row needs: plans need a single edge, and two in a row need three gateways."""
     _, event, dest = row
     needed = {"gateways": 3} if dest == S.FAILURE_DETECTED else {"gateways": 2} if dest == S.STRANDED else {}
     if event in (E.PLAN_EXECUTED, E.PLAN_SUPERSEDED, E.PLAN_OUTDATED):

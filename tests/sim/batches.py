@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-SEEDS, AT_ONCE = 300, 20
+SEEDS, AT_ONCE = 300, 25
 BATCHES = range(0, SEEDS, AT_ONCE)
 """The first seed of each."""
 
@@ -32,7 +32,7 @@ class Batch:
 
 
 def batch(first: int, factory: pytest.TempPathFactory) -> Batch:
-    """Run it, or wait for who is at it, or take what was found."""
+    """Run a batch once; other pytest workers wait for it and share the result."""
     base = factory.getbasetemp()
     folder = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
     found = folder / f"trials-{first}.json"

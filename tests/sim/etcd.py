@@ -51,18 +51,18 @@ class Line:
     """The network between a host and etcd."""
 
     cut: bool = False
-    """Nothing is sent, and everybody knows."""
+    """Requests fail immediately."""
     mute: bool = False
     """What is sent arrives; no answer does."""
     void: bool = False
-    """What is sent does not arrive, and nobody knows; what etcd says does."""
+    """Requests are lost silently; watch events still arrive."""
     loses: int = 0
     """So many of the next transactions do not arrive."""
     lossy: bool = False
     deaf: bool = False
-    """Watches live, and never bring what happens meanwhile."""
+    """Watches stay open but miss their events."""
     late_s: float = 0.0
-    """Watches bring everything so much later, but for the one of who leads, which has little to bring."""
+    """Delay of all watch events except those of the leader key."""
 
 
 class SimEtcd(FakeEtcd):
@@ -79,7 +79,7 @@ class SimEtcd(FakeEtcd):
         self._author: tuple[str, Sequence[Guard]] = ("etcd", ())
 
     def write(self, writer: str, guards: Sequence[Guard], ops: Sequence[Op]) -> int:
-        """Commit in somebody's name."""
+        """Commit a transaction on behalf of `writer`."""
         self._author = writer, guards
         try:
             return self.commit(ops)
@@ -147,7 +147,7 @@ class Watch:
     client: "SimStore"
     prefix: str
     due: int
-    """The revision from which on nothing was brought yet."""
+    """The next revision to deliver."""
     broken: bool = False
     """The store is another one than when it began."""
     arrived: list[tuple[Change, ...]] = field(default_factory=list)
@@ -157,7 +157,7 @@ class Watch:
     waiter: Any = None
     waits_since_s: float = 0.0
     timed: bool = False
-    """Whether somebody looks after those who wait for too long."""
+    """Whether the progress timer is running."""
 
     def offer(self, revision: int, mine: tuple[Change, ...]) -> None:
         """The server sends what is new."""
@@ -182,7 +182,7 @@ class Watch:
             self.waiter.set_result(None)
 
     def _sign(self) -> None:
-        """Wake whoever has waited for so long, or come again when he will have."""
+        """Send a progress notification if one is due, or reschedule the timer."""
         loop, due_s = self.client.server.loop, self.waits_since_s + SIGN_OF_LIFE_S
         if loop.now < due_s:
             loop.call_at(due_s, self._sign, context=NOBODY)
@@ -210,7 +210,7 @@ class Watch:
         return () if self.client.hears else None
 
     def _resume(self) -> None:
-        """Ask once more for all from the last on that was brought."""
+        """Resume the watch after the last delivered revision."""
         server = self.client.server
         if self.due < server.compacted:
             raise Compacted(server.compacted)
@@ -243,7 +243,7 @@ class SimStore:
         return 0.0002 + 0.001 * chance * chance + late_s + self.server.slow_s * random.random()
 
     async def _call(self, act: Callable[[], Any], writes: bool = False) -> Any:
-        """Whatever `act` answers at the server."""
+        """Run `act` on the server, subject to the line's delays and faults."""
         server, loop = self.server, self.server.loop
         if not self.connected:
             await VirtualClock(loop).sleep(0.7)

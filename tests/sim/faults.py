@@ -14,10 +14,9 @@ from tests.sim.installation import Installation
 
 @dataclass
 class Scene:
-    """Where a fault strikes. `pool` is the one that it is about; each fault has chance of its own.
+    """The context of one fault: its pool and its own random generator.
 
-    `whom`: "owner", "target", "edge", "leader" or "follower" where it must not be left to chance; `lasting`: so many
-    times as long as usual.
+    `whom` fixes the victim: owner, target, edge, leader or follower. `lasting` scales the duration.
     """
 
     world: Installation
@@ -63,7 +62,7 @@ Fault = Callable[[Scene], object]
 
 
 def _killed(scene: Scene, host: Host) -> None:
-    """Between any two awaits, and started again at once or later."""
+    """Kill the daemon at a random await, and restart it after a random delay."""
     host.doom(scene.random.choice((0, scene.random.randrange(40))))
     scene.for_s(0.0, scene.random.choice((0.2, 5.0)), host.restart)
 
@@ -117,7 +116,7 @@ def power_cut(scene: Scene) -> None:
 
 
 def dark(scene: Scene) -> None:
-    """All gateways at once."""
+    """Cut the power of all gateways at once."""
     for gateway in scene.world.gateways.values():
         gateway.cut_power()
         scene.for_s(2.0, 7.0, gateway.power_on)
@@ -216,6 +215,46 @@ def one_way_cut(scene: Scene) -> None:
     _cut(scene, {pair if scene.random.random() < 0.5 else pair[::-1]})
 
 
+def deaf_gateway(scene: Scene) -> None:
+    """For ten seconds nothing reaches a gateway, while all that it sends arrives."""
+    wires, pair = scene.world.wires, (scene.edge().name, scene.gateway().name)
+    wires.cut.add(pair)
+    wires.changed()
+    scene.world.later(10.0, lambda: (wires.cut.discard(pair), wires.changed()))
+
+
+def blip(scene: Scene) -> None:
+    """The uplink that all gateways share drops everything for a moment. They return one by one."""
+    wires, length_s = scene.world.wires, scene.random.choice((0.3, 1.0, 1.0, 2.0))
+    for gateway in wires.gateways:
+        pairs = {pair for edge in wires.edges for pair in ((edge, gateway), (gateway, edge))}
+        wires.cut |= pairs
+        back_s = length_s * scene.random.uniform(1.0, 2.0)
+        scene.world.later(back_s, lambda pairs=pairs: (wires.cut.difference_update(pairs), wires.changed()))
+    wires.changed()
+
+
+def saturate(scene: Scene) -> None:
+    """Bulk traffic fills one direction of a gateway's uplink: slow start overshoots, then the queue stays full."""
+    world, wires, gateway = scene.world, scene.world.wires, scene.gateway().name
+    queue = getattr(wires.uplinks[gateway], scene.random.choice(("up", "down")))
+
+    def offer(load: float) -> None:
+        queue.advance(world.loop.now)
+        queue.load = load
+
+    def heal() -> None:
+        offer(0.0)
+        wires.starved.discard(gateway)
+        wires.changed()
+
+    offer(scene.random.choice((2.0, 10.0)))
+    queue.depth_s = scene.random.choice((0.4, 1.0))
+    world.later(queue.depth_s / (queue.load - 1) + 1.0, lambda: offer(scene.random.choice((1.02, 1.2))))
+    world.later(0.15, lambda: (wires.starved.add(gateway), wires.changed()))
+    scene.for_s(4.0, 8.0, heal)
+
+
 def lan_cut(scene: Scene) -> None:
     gateway, wires = scene.gateway().name, scene.world.wires
     wires.lan_cut.add(gateway)
@@ -229,7 +268,7 @@ def lan_cut(scene: Scene) -> None:
 
 
 def forwards_nothing(scene: Scene) -> None:
-    """A gateway that is healthy on paper."""
+    """A gateway keeps its sessions but forwards nothing."""
     gateway = scene.gateway()
     gateway.let_pass(False)
     scene.for_s(0.5, 8.0, lambda: gateway.let_pass(True))
@@ -256,12 +295,12 @@ def store_mute(scene: Scene) -> None:
 
 
 def store_void(scene: Scene) -> None:
-    """What is sent to etcd is lost; what it says of others arrives."""
+    """Requests to etcd are lost, but watch events still arrive."""
     _line(scene, "void", True, 4.0)
 
 
 def transaction_lost(scene: Scene) -> None:
-    """The next one, and nothing else."""
+    """Drop one host's next etcd transaction."""
     scene.host().line.loses += 1
 
 
@@ -274,12 +313,12 @@ def store_deaf(scene: Scene) -> None:
 
 
 def store_late(scene: Scene) -> None:
-    """What is read by a watch is old."""
+    """Delay one host's watch events."""
     _line(scene, "late_s", 4.0 if scene.whom else scene.random.choice((0.2, 1.0, 4.0)), 8.0)
 
 
 def compaction(scene: Scene) -> None:
-    """History is dropped while somebody is away."""
+    """Compact etcd while a host is disconnected."""
     line, etcd = scene.host().line, scene.world.etcd
     line.cut = True
     scene.world.later(1.0, lambda: etcd.compact(etcd.revision))
@@ -287,7 +326,7 @@ def compaction(scene: Scene) -> None:
 
 
 def lease_ends(scene: Scene) -> None:
-    """As if its renewals had not arrived in time."""
+    """Expire one host's lease."""
     etcd, name = scene.world.etcd, scene.host().name
     for lease in sorted({kv.lease for key, kv in etcd.items.items() if kv.lease and key.endswith(f"/{name}")}):
         etcd.end_lease(lease)
@@ -322,7 +361,7 @@ FAULTS: dict[str, Fault] = {
         kill_agent, kill_orchestrator, kill_all_orchestrators, stuck_leader, terminate, freeze, forget,
         power_cut, dark, power_cut_of_all, edge_reboot, bird_killed, disk_full, disk_slow, disk_stops,
         kernel_slow, kernel_refuses, flush, clock_set,
-        link_cut, one_way_cut, lan_cut, forwards_nothing,
+        link_cut, one_way_cut, deaf_gateway, blip, saturate, lan_cut, forwards_nothing,
         store_cut, store_mute, store_void, store_lossy, transaction_lost, store_deaf, store_late, compaction,
         lease_ends,
         etcd_elects, etcd_down, etcd_slow, restore,

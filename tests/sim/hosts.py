@@ -9,14 +9,14 @@ from typing import Any, TypeVar
 
 from dataplane.model import TABLE_MAIN, Route
 from fsm.invariants import Obeyed
-from orchestrator.agents.edge import PoolSteering
-from orchestrator.agents.node import PoolAnswers
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.node.controller import PoolAnswers
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon import process
 from orchestrator.daemon.state_file import StateFileError
-from orchestrator.wiring import act, decide
+from orchestrator.wiring import agents, orchestrator
 from tests.agents.fakes import key_of
 from tests.sim.etcd import Line, SimStore
 from tests.sim.machines import Bird, Kernel, Tunnels
@@ -28,7 +28,7 @@ T = TypeVar("T")
 RESTART_S = 1.0
 """What systemd waits before it starts a service again."""
 FOREIGN = Route("203.0.113.128/25", TABLE_MAIN, "lan0", protocol=4)
-"""Somebody else's, on every machine."""
+"""A route on every host that bgplb does not own."""
 
 
 class Host:
@@ -71,7 +71,7 @@ class Host:
 
     @property
     def instance(self) -> str:
-        """Who this installation is, from its disk."""
+        """The host's instance ID, kept on its disk."""
         path = self.folder / "instance"
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -81,7 +81,7 @@ class Host:
     # ---- the daemon --------------------------------------------------------------------------------------------------
 
     def settings(self) -> dict[str, Any]:
-        """What the file of every daemon says."""
+        """Configuration common to all daemons."""
         return {
             "name": self.name,
             "etcd": {"endpoints": ["http://127.0.0.1:1"]},
@@ -91,7 +91,7 @@ class Host:
         }
 
     async def main(self) -> int:
-        """The daemon's own."""
+        """Run the daemon's real entry point."""
         raise NotImplementedError
 
     def start(self) -> None:
@@ -166,11 +166,11 @@ class OrchestratorHost(Host):
 
     async def main(self) -> int:
         settings = self.settings() | {"manifests": str(self.folder / "manifests")}
-        return await decide.main(OrchestratorConfig.model_validate(settings))
+        return await orchestrator.main(OrchestratorConfig.model_validate(settings))
 
 
 class AgentHost(Host):
-    """A machine with an agent, and all that it stands on."""
+    """A host with an agent, a kernel, WireGuard and BIRD."""
 
     def __init__(self, world: Any, name: str, lan: str = "") -> None:
         super().__init__(world, name, lan)
@@ -180,7 +180,7 @@ class AgentHost(Host):
         self.boot()
 
     def boot(self) -> None:
-        """The machine's memory, empty."""
+        """Reset everything that does not survive a reboot."""
         self.kernel = Kernel(self.lan_address, self._pause, self.routed)
         self.kernel.add(routes=[FOREIGN])
         self.tunnels = Tunnels(self.kernel, self._pause, self._heard, self.wires.changed)
@@ -196,12 +196,12 @@ class AgentHost(Host):
     def routed(self, prefixes: Sequence[str]) -> None:
         """Routes were written."""
 
-    def machine(self) -> act.Host:
-        """What an agent takes possession of."""
+    def machine(self) -> agents.Host:
+        """The adapters that the agent gets in place of real ones."""
         instance: Any = SimpleNamespace(id=self.instance, close=lambda: None)
         kernel: Any = self.kernel
         bird: Any = self.bird
-        return act.Host(instance, 0, self.public_key, kernel, self.tunnels, bird, bird)
+        return agents.Host(instance, 0, self.public_key, kernel, self.tunnels, bird, bird)
 
     def cut_power(self) -> None:
         """Everything but the disk is gone."""
@@ -241,7 +241,7 @@ class EdgeHost(AgentHost):
 
     async def main(self) -> int:
         self.probes, self.found = [], self.routes()
-        return await act.edge_main(EdgeAgentConfig.model_validate(self.settings()))
+        return await agents.edge_main(EdgeAgentConfig.model_validate(self.settings()))
 
     def forget(self) -> None:
         super().forget()
@@ -268,6 +268,6 @@ class GatewayHost(AgentHost):
         self.wires.changed()
 
     async def main(self) -> int:
-        return await act.node_main(
+        return await agents.node_main(
             NodeAgentConfig.model_validate(self.settings() | {"lan": {"address": self.lan_address}})
         )

@@ -10,8 +10,8 @@ from random import Random
 from typing import Any
 
 from fsm.records import EdgeGatewaySpec, EdgeSpec, HistoryEntry, PoolRecord, PoolSpec, Request
-from orchestrator.intent.reading import Intent
-from orchestrator.store import acceptance
+from orchestrator.intent.loader import Intent
+from orchestrator.store import recovery
 from orchestrator.store.port import Put, StoreError
 from orchestrator.store.records import decode, encode
 from tests.sim.etcd import Backup, Line, SimEtcd, SimStore
@@ -31,13 +31,14 @@ def pool(name: str, *prefixes: str, **fields: Any) -> PoolSpec:
 
 
 class Enough(Exception):
-    """Something was found, and that is all that is wanted."""
+    """Ends a trial at its first finding."""
 
 
 class Installation:
-    """All of it, on one loop. `folder` is where the hosts' disks are."""
+    """All simulated hosts on one virtual-time loop. `folder` holds their disks."""
 
     PUBLIC = "192.0.2."
+    GATEWAY, JUDGE = GatewayHost, Judge
 
     def __init__(
         self, seed: object, folder: Path, gateways: int = 2, edges: int = 1, pools: int = 2, **group: Any
@@ -55,13 +56,13 @@ class Installation:
         self.etcd = SimEtcd(self.loop, self.random, lambda *write: self.judge.wrote(*write))
         self.wires = Wires(self.loop, self.random)
         self.gateways = {
-            f"gw-{letter}": GatewayHost(self, f"gw-{letter}", f"10.10.0.{11 + number}")
+            f"gw-{letter}": self.GATEWAY(self, f"gw-{letter}", f"10.10.0.{11 + number}")
             for number, letter in enumerate("abcd"[:gateways])
         }
         self.edges = {f"edge-{n}": EdgeHost(self, f"edge-{n}") for n in range(1, edges + 1)}
         self.orchestrators = {f"orch-{n}": OrchestratorHost(self, f"orch-{n}") for n in (1, 2)}
         self.wires.edges, self.wires.gateways = self.edges, self.gateways
-        self.judge = Judge(self, self.loop)
+        self.judge = self.JUDGE(self, self.loop)
         self.every_edge = tuple(EdgeSpec(name, f"203.0.113.{n}", 64512) for n, name in enumerate(self.edges, 1))
         self.group = EdgeGatewaySpec("group", self.every_edge, tuple(self.gateways), 64513, **group)
         self.pools = {f"p{n}": pool(f"p{n}", f"{self.PUBLIC}{16 * n}/28") for n in range(1, pools + 1)}
@@ -77,12 +78,12 @@ class Installation:
         return {gateway.public_key for gateway in self.gateways.values()}
 
     def number(self) -> int:
-        """One that was not there before."""
+        """A new unique number."""
         self._numbers += 1
         return self._numbers
 
     def wall_ms(self) -> int:
-        """The time of day, which anybody may set."""
+        """The wall clock, which faults can step."""
         return int(self.loop.now * 1000) + self.wall_offset_ms
 
     # ---- what is said ------------------------------------------------------------------------------------------------
@@ -106,18 +107,18 @@ class Installation:
         self.manifests = Intent(tuple(self.pools.values()), (self.group,))
 
     def change(self, pools: dict[str, PoolSpec] | None = None, **group: Any) -> None:
-        """Other manifests."""
+        """Change the pools or the EdgeGateway, and publish the manifests."""
         self.pools = self.pools if pools is None else pools
         self.group = replace(self.group, **group)
         self.publish()
 
     def ask(self, verb: str, subject: str, target: str | None = None) -> None:
-        """Ask for something, as the commands do."""
+        """Submit an operator request, as the CLI does."""
         request = Request(f"r{self.number()}", verb, subject, target, "why", "op", at_ms=self.wall_ms())
         self.etcd.write("operator", (), [Put(KEYS.request(request.id), encode(request))])
 
     def restore(self, backup: Backup) -> None:
-        """Put a backup of the store back, and accept it as soon as every edge has said what it knows."""
+        """Restore an etcd backup, and accept it once every edge has reported its highest epoch."""
         self.etcd.restore(backup)
         self.judge.restored()
         if self._accepting is not None:
@@ -125,27 +126,27 @@ class Installation:
         self._accepting = self.loop.create_task(self._accept(), context=NOBODY.copy())
 
     async def _accept(self) -> None:
-        """What `bgplb store accept` does, again and again until everybody is there and nobody refuses any more."""
+        """Repeat `bgplb store accept` until all daemons are registered and none rejects the store."""
         store, clock, accepted = SimStore(self.etcd, "operator", Line()), VirtualClock(self.loop), False
         while True:
             await clock.sleep(0.5)
             with suppress(StoreError, ValueError):
-                await acceptance.outlast(store, KEYS, clock)
-                standing = await acceptance.look(store, KEYS)
+                await recovery.outlast(store, KEYS, clock)
+                standing = await recovery.look(store, KEYS)
                 if standing.refusing():
                     meta = standing.next_meta(f"generation-{self.number()}", "")
-                    accepted |= await acceptance.establish(store, KEYS, standing, meta)
+                    accepted |= await recovery.establish(store, KEYS, standing, meta)
                 elif accepted and {agent.name for agent in standing.agents} >= self.hosts.keys():
                     return
 
     # ---- time --------------------------------------------------------------------------------------------------------
 
     def later(self, seconds: float, act: Callable[[], object]) -> None:
-        """Do it after that time."""
+        """Schedule `act` after `seconds` of virtual time."""
         self.loop.call_later(seconds, act, context=NOBODY)
 
     def run(self, seconds: float) -> None:
-        """Let time pass, and look every now and then."""
+        """Advance virtual time, checking the invariants every `LOOK_EVERY_S`."""
         end = self.loop.now + seconds
         while self.loop.now < end - 1e-6:
             self.loop.run_until(min(end, self.loop.now + LOOK_EVERY_S))
@@ -154,7 +155,7 @@ class Installation:
                 raise Enough
 
     def start(self) -> None:
-        """Switch everything on, and wait until it is at rest."""
+        """Start all hosts and wait for convergence."""
         for host in self.hosts.values():
             host.start()
         for _ in range(30):

@@ -1,4 +1,4 @@
-"""The judge of a run: S1 to S5 at each step, S4 and L1 once all is quiet. The predicates are those of the core."""
+"""Checks a run: S1 to S5 at every step, S4 and liveness (L1) once it is quiet. S6 is in `egress_judge`."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -36,16 +36,12 @@ if TYPE_CHECKING:
 KEYS = Keys()
 LEADERS = (KEYS.machines_prefix, KEYS.histories_prefix, KEYS.desired_all_prefix, KEYS.specs_prefix, KEYS.epoch_counter)
 """Where only leaders write."""
-FORGOTTEN = (str(PoolState.TERMINATING), str(PoolEvent.PATHS_REMOVED), str(PoolState.TERMINATING))
-"""The last row of a pool: its history goes with it."""
-NEVER_PLACED = (str(PoolState.PENDING), str(PoolEvent.DELETE_REQUESTED), str(PoolState.TERMINATING))
-"""The only one of a pool that is deleted before anybody had it."""
 PUT_RIGHT_S = 12.5
-"""What is wrong in a kernel by another's hand, or by a fault, is put right at the next look: every 10 s, and some."""
+"""How long kernel drift may last: the reconcile interval of 10 s, plus a margin."""
 
 
 class Judge:
-    """Keeps what was seen and what is wrong."""
+    """Records observations and collects invariant violations."""
 
     def __init__(self, world: "Installation", loop: VirtualLoop) -> None:
         self._world, self._loop = world, loop
@@ -86,16 +82,18 @@ class Judge:
                     case DesiredPlace("edge", edge, "pool", pool):
                         self._commanded(edge, pool, decode(change.value, EdgePool))
             elif change.value is None and isinstance(key := KEYS.parse(change.key), MachinePlace):
-                self.met.add(FORGOTTEN if self.histories.get(self._life(key.name)) else NEVER_PLACED)
                 self._lives[key.name] = self._lives.get(key.name, 0) + 1
                 self._commands.pop(key.name, None)
 
     def restored(self) -> None:
-        """A backup was put back: what was written since counts for nothing."""
+        """Discard the observations that an etcd restore has undone."""
         self.histories, self._plans, self._commands = {}, {}, {}
         for key, kv in sorted(self._world.etcd.items.items()):
             if isinstance(place := KEYS.parse(key), HistoryPlace):
-                self.histories.setdefault(self._life(place.name), []).append(decode(kv.value, HistoryEntry))
+                entry = decode(kv.value, HistoryEntry)
+                self.histories.setdefault(self._life(place.name), []).append(entry)
+                if entry.event == PoolEvent.PATHS_REMOVED:
+                    self._lives[place.name] = self._lives.get(place.name, 0) + 1
 
     def _life(self, pool: str) -> str:
         return f"{pool}#{self._lives.get(pool, 0)}"
@@ -162,7 +160,7 @@ class Judge:
         return found
 
     def look(self) -> None:
-        """What can be seen at any moment: kernels that stay wrong though their agents are at work."""
+        """Periodic check for kernel state that stays wrong although its agent is running."""
         wrong: set[str] = set()
         for edge in self._world.edges.values():
             agent = edge.agent
@@ -187,7 +185,7 @@ class Judge:
     # ---- when all is quiet: S4, L1 -----------------------------------------------------------------------------------
 
     def unsettled(self) -> list[str]:
-        """What is not as it should be, though no fault is left."""
+        """The differences from the converged state, for use after all faults are healed."""
         world = self._world
         records = {
             key.name: decode(kv.value, PoolRecord)

@@ -1,4 +1,4 @@
-"""What outlives an agent on its machine: kernel, WireGuard and BIRD. The agents' fakes, with time and wires."""
+"""Simulated kernel, WireGuard and BIRD: the state that survives an agent restart."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -27,7 +27,7 @@ def _session(address: str) -> BfdSession:
 
 
 class Kernel(fakes.Netlink):
-    """A kernel whose changes take as long as `pause` says, and which tells of each change of a route."""
+    """A kernel that delays each change by `pause()` and reports route writes to `routed`."""
 
     def __init__(self, lan: str, pause: Callable[[], float], routed: Callable[[Sequence[str]], None]) -> None:
         super().__init__([])
@@ -35,7 +35,7 @@ class Kernel(fakes.Netlink):
         self.nft, self.sysctls = fakes.FakeNft(self), fakes.FakeSysctls(self)  # type: ignore[assignment]
         devices = [f"bgplb-{kind}{number}" for kind in "ge" for number in range(MAX_TUNNELS)]
         sysctls = {"net.ipv4.ip_forward": "0"}
-        for device in (*devices, "all", "lan0"):
+        for device in (*devices, "all", "lan0", "bgplb-p0"):
             sysctls |= {f"net.ipv4.conf.{device}.rp_filter": "0", f"net.ipv4.conf.{device}.src_valid_mark": "0"}
         self.kernel.state = KernelState(sysctls=sysctls)
         if lan:
@@ -54,12 +54,12 @@ class Kernel(fakes.Netlink):
             self._routed(written)
 
     def take(self, routes: Iterable[Route]) -> None:
-        """Another hand removes them."""
+        """Remove routes behind the agent's back."""
         self.kernel.state = replace(self.state, routes=self.state.routes - frozenset(routes))
 
 
 class Tunnels(fakes.RecordingWireGuard):
-    """WireGuard that hears something of those peers with whom the wires connect it."""
+    """WireGuard that shows handshakes with the peers that the simulated network connects it to."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Tunnels(fakes.RecordingWireGuard):
 
     @property
     def devices(self) -> dict[str, DeviceState]:
-        """As they are now, without asking: those whose interface is there."""
+        """The devices whose interface exists."""
         links = self._kernel.state.links
         if links is not self._links:
             self._links, self._names = links, {link.name for link in links}
@@ -101,7 +101,8 @@ class Tunnels(fakes.RecordingWireGuard):
             now_s = self._heard(key)
             if now_s is not None:
                 endpoint = peer.endpoint or "198.51.100.1:4000"
-                peer = PeerState(peer.allowed_ips, endpoint, now_s, int(now_s * 1000), peer.tx_bytes, peer.keepalive_s)
+                # One handshake, at time 0: rekeying is not modelled.
+                peer = PeerState(peer.allowed_ips, endpoint, 0.0, int(now_s * 1000), peer.tx_bytes, peer.keepalive_s)
             peers[key] = peer
         return DeviceState(state.listen_port, peers, state.public_key)
 

@@ -1,4 +1,4 @@
-"""Operators' orders: requests, and manifests that change while the installation is at work."""
+"""Operator actions: requests and manifest changes."""
 
 from dataclasses import replace
 
@@ -38,7 +38,7 @@ def drain_gateway(scene: Scene) -> None:
 
 
 def free_prefix(scene: Scene) -> str:
-    """One that no pool has."""
+    """A prefix that no pool uses."""
     used = {prefix for spec in scene.world.pools.values() for prefix in spec.addresses}
     every = [f"{Installation.PUBLIC}{16 * number}/28" for number in range(1, 15)]
     return scene.random.choice([prefix for prefix in every if prefix not in used])
@@ -49,7 +49,7 @@ def _give(world: Installation, **specs: PoolSpec) -> None:
 
 
 def _give_later(world: Installation, spec: PoolSpec) -> None:
-    """The same a while after it was thought of: if another pool has its prefixes by then, no manifest says so."""
+    """Apply a pool's manifest unless another pool has taken its prefixes since."""
     used = {prefix for other in world.pools.values() if other.name != spec.name for prefix in other.addresses}
     if not used & set(spec.addresses):
         _give(world, spec=spec)
@@ -83,7 +83,7 @@ def create(scene: Scene) -> None:
 
 
 def create_in_the_way(scene: Scene) -> None:
-    """A pool whose prefix somebody else leads elsewhere on the edges: it can't be placed until that is over."""
+    """Create a pool whose prefix is blocked for a while by a foreign route on the edges."""
     world, prefix = scene.world, free_prefix(scene)
     theirs = Route(prefix, TABLE_MAIN, "lan0", protocol=FOREIGN.protocol)
     for edge in world.edges.values():

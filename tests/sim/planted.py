@@ -1,6 +1,6 @@
-"""Planted faults: something that the product does against a fault is undone, and the judge has to notice.
+"""Planted faults: each disables a safeguard of the product, and the simulation must notice.
 
-Each names the kinds of trouble in which it matters, so that few trials suffice; without it the same trials pass.
+Each names the steps that expose it, so few trials suffice. The same trials pass without the fault.
 """
 
 import asyncio
@@ -9,17 +9,20 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dataplane.model import Route
-from fsm import edge_numbers, evaluate, fence, pool_acts
+from fsm import desired, edge_numbers, evaluate, fence, pool_acts
 from fsm.events import Event, PoolEvent
+from fsm.placement import rank
+from fsm.policy import core as policy_core
 from fsm.records import Plan
 from fsm.types import PoolState
-from orchestrator.agents.edge import PoolSteering
-from orchestrator.agents.edge_state import EdgeState
-from orchestrator.agents.moves import Moves
-from orchestrator.agents.orders import Orders
-from orchestrator.agents.steering import Steering
-from orchestrator.leader import interpret
-from orchestrator.leader.interpret import Interpreter
+from orchestrator.agents.edge.commands import Orders
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.moves import Moves
+from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.edge.steering import Steering
+from orchestrator.agents.node.egress import TenantEgress
+from orchestrator.leader import transactions
+from orchestrator.leader.transactions import Interpreter
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import ModifiedAt
@@ -32,16 +35,17 @@ HOLDS = ModifiedAt("/nothing", 0)
 
 @dataclass(frozen=True)
 class Planted:
-    """`plant` undoes something, which matters on the `way`; `found`: invariants of which one has to tell of it."""
+    """`plant` applies the fault, the steps in `way` expose it, and one of the invariants in `found` must fail."""
 
     plant: Callable[[], None]
     found: tuple[str, ...]
     way: tuple[Step, ...] = ()
     edges: int = 1
+    egress: bool = False
 
 
 def _put(owner: Any, name: str, value: object) -> Callable[[], None]:
-    """Something else has that name."""
+    """A patch that replaces an attribute."""
 
     def put() -> None:
         assert hasattr(owner, name), f"{owner} has no {name} any more"
@@ -51,7 +55,7 @@ def _put(owner: Any, name: str, value: object) -> Callable[[], None]:
 
 
 def _both(one: Callable[[], None], other: Callable[[], None]) -> Callable[[], None]:
-    """Two faults, where each alone is made up for by the other's place."""
+    """Two patches, for safeguards that cover for each other."""
 
     def plant() -> None:
         one()
@@ -84,21 +88,21 @@ def _waits(owner: Any, name: str) -> Callable[[], None]:
 
 
 def _wrapped(owner: Any, name: str, wrap: Callable[[Any], Any]) -> Callable[[], None]:
-    """Something else is made of a function."""
+    """A patch that replaces a function with `wrap(function)`."""
     return _put(owner, name, wrap(getattr(owner, name)))
 
 
 def _unguarded(part: str) -> Callable[[], None]:
     """Writes of the leader are not guarded by the revision of such a key any more."""
     return _wrapped(
-        interpret, "ModifiedAt", lambda made: lambda key, revision: HOLDS if part in key else made(key, revision)
+        transactions, "ModifiedAt", lambda made: lambda key, revision: HOLDS if part in key else made(key, revision)
     )
 
 
 def _told_from_the_start(agent: Any) -> Any:
     def begin(self: Any, shell: Any, **parts: Any) -> None:
         agent(self, shell, **parts)
-        self._told = True
+        self._synced = True
 
     return begin
 
@@ -120,7 +124,7 @@ def _renews_always(renew: Any) -> Any:
 
 
 async def _writes_later(self: Any, state: EdgeState) -> bool:
-    asyncio.create_task(self._kept.write(state))  # noqa: RUF006 - as whoever plants it would
+    asyncio.create_task(self._persisted.write(state))  # noqa: RUF006 - as whoever plants it would
     return True
 
 
@@ -134,6 +138,23 @@ NEXT_LEADER_IS_LATE = (
     Step("store_late", 0.0, "follower", lasting=2.0), Step("drain", 0.3), Step("terminate", 0.6, "leader"),
     Step("create", 0.6),
 )  # fmt: skip
+
+
+def _ranks_again(settle):
+    def changed(policy, wanted, view, *rest):
+        best = rank(policy.name, view.gateways)[0] if policy.gateway else ""
+        return settle(policy if best == policy.gateway else replace(policy, gateway=best), wanted, view, *rest)
+
+    return changed
+
+
+def _confirms_blindly(verify):
+    def changed(self, actual):
+        verify(self, actual)
+        self._attachments = tuple(replace(each, error="") for each in self._attachments)
+
+    return changed
+
 
 PLANTED: dict[str, Planted] = {
     "an old command is obeyed": Planted(
@@ -169,7 +190,7 @@ PLANTED: dict[str, Planted] = {
     "the old gateway may go on sending": Planted(_idles(Steering, "park"), ("S1", "S4"), (OWNER_DIES,)),
     "the linger of a move does not end": Planted(_idles(Moves, "_linger"), ("S1", "S4"), (Step("drain"),)),
     "commands are obeyed before they are written down": Planted(
-        _put(Orders, "_written", _writes_later), ("S1", "S2"),
+        _put(Orders, "_persist", _writes_later), ("S1", "S2"),
         (Step("disk_stops", 0.0, "edge"), Step("drain", 0.1),
          Step("kill_agent", 0.0, "edge", PoolState.PEER_UPDATED, 0.2)), edges=2,
     ),
@@ -196,5 +217,20 @@ PLANTED: dict[str, Planted] = {
     "an edge that knows nothing tidies up": Planted(
         _wrapped(PoolSteering, "__init__", _told_from_the_start), ("S4",),
         (Step("store_cut", 0.0, "edge"), Step("forget", 0.1)),
+    ),
+    "a policy's gateway is chosen again on every pass": Planted(
+        _wrapped(policy_core, "settle", _ranks_again), ("S6",), (Step("add_network_gateway"),), egress=True
+    ),
+    "standbys announce the egress SID like the owner": Planted(
+        _put(desired, "served", lambda record, spec, _: record.epoch if spec.locator else 0), ("S6",),
+        (Step("drain_all"),), egress=True,
+    ),
+    "a route is confirmed without its VRF": Planted(
+        _wrapped(TenantEgress, "_verify", _confirms_blindly), ("report",),
+        (Step("delete_vrf", 0.0, "node-1", lasting=3.0),), egress=True,
+    ),
+    "a policy deleted while its agent was down keeps its route": Planted(
+        _says(TenantEgress, "observe"), ("S4",),
+        (Step("kill_compute_agent", 0.0, "node-1"), Step("toggle_policy", 0.1, "node-1")), egress=True,
     ),
 }  # fmt: skip

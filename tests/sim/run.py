@@ -1,4 +1,4 @@
-"""Trials in processes of their own, forked from one that has set the stage; and the shortest way to a finding."""
+"""Runs each trial in a forked process, and shrinks failing ones."""
 
 import gc
 import os
@@ -14,7 +14,7 @@ from tests.sim.planted import PLANTED
 from tests.sim.trial import Task, Trial, Verdict
 
 LONGEST_S = 60.0
-"""Of the processor's time: no trial needs a tenth of it."""
+"""CPU time limit of a trial."""
 
 
 class Hung(BaseException):
@@ -67,7 +67,7 @@ def run(task: Task) -> Verdict:
 
 
 def trials(tasks: Iterable[Task], beside: int = 1) -> Iterator[Verdict]:
-    """The verdicts in order; so many trials run beside each other."""
+    """Yield the verdicts in order, running `beside` trials in parallel."""
     gc.collect()
     gc.freeze()
     gc.disable()
@@ -86,7 +86,7 @@ def kind_of(finding: str) -> str:
 
 
 def shrunk(task: Task, verdict: Verdict) -> Verdict:
-    """The same finding with as few strikes as lead to it."""
+    """Remove faults from a failing trial for as long as the same kind of finding remains."""
     wanted, best = kind_of(verdict.found[0]), verdict
     keep = {int(strike.partition(":")[0]) for strike in verdict.strikes}
     for number in sorted(keep):
@@ -97,8 +97,10 @@ def shrunk(task: Task, verdict: Verdict) -> Verdict:
 
 
 def told(verdict: Verdict) -> str:
-    """A finding with all that is needed to meet it again."""
+    """Format a failure, with the command that reproduces it."""
     found, strikes = "\n".join(verdict.found[:5]), "\n".join(f"  {strike}" for strike in verdict.strikes)
     numbers = ",".join(strike.partition(":")[0] for strike in verdict.strikes)
     again = f"again: make sim SEED={verdict.seed} ONLY={numbers}"
+    if verdict.egress:
+        again = f"again: python -m tests.sim --egress --seed {verdict.seed} --only {numbers}"
     return f"seed {verdict.seed} ({verdict.size}): {found}\nafter\n{strikes}\n{again}"

@@ -1,10 +1,10 @@
-"""What agents see and hear: the signal table, probes, the LAN, removals. Each finds its host when an agent makes it."""
+"""Simulated inputs of the agents: route events, probes, LAN reachability and kernel removal events."""
 
 from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from typing import Any
 
-from dataplane.probe.prober import ProbeState
+from dataplane.probe.prober import Prober, ProbeState
 from dataplane.probe.window import WindowWord
 from dataplane.rtnetlink.events import RouteChange
 from fsm.ports import Clock
@@ -57,7 +57,13 @@ class Signals:
 
 
 class Probe:
-    """In place of `Prober`: its word follows from how long the path has been good or bad."""
+    """In place of `Prober`: its word follows from how long the path has been good or bad.
+
+    That is cheap. Trials with network conditions run the real prober instead, over `tests.sim.uplinks`.
+    """
+
+    def __new__(cls, **settings):
+        return Prober(**settings) if here().wires.packets else super().__new__(cls)
 
     def __init__(
         self, *, device: str, source: str, destination: str, interval_ms: int, clock: Clock,
@@ -91,7 +97,7 @@ class Probe:
         return ProbeState(missing, "failing" if asked > 40 else "passing", 0)
 
     def path_changed(self) -> None:
-        """Tell of it at each of the next questions that matter."""
+        """Schedule callbacks for the probes at which the result can change."""
         for number in (1, 2, 3, 4, 5, PROBE_SETTLED_AFTER):
             self.host.loop.call_later(number * self.interval_s + 0.0005, self._tell, context=self.context)
 
@@ -150,10 +156,15 @@ class Lan(FakeReach):
         return found
 
     def look(self) -> None:
-        """Tell if others answer than before."""
+        """Notify the agent if the set of reachable hosts has changed."""
         if self.asking and (found := self.reached()) != self.told:
             self.told = found
             self.host.loop.call_later(0.15, self.on_change, context=self.context)
+
+
+def reach(clock: Clock, **settings: Any) -> FakeReach:
+    """Replaces `Reach`. The fabric router always answers."""
+    return FakeReach({"2001:db8:f0::1"}) if settings.get("device") == "fab0" else Lan(clock, **settings)
 
 
 class Removals(FakeRemovals):

@@ -1,29 +1,31 @@
-"""Where the daemons meet the simulated world: the names of the product that are replaced, and by what.
+"""Patches the product's I/O adapters with simulated ones.
 
-Everything else of the product runs as it is. The process that sets the stage can be used for nothing else.
+All other product code runs unchanged. The patches are never undone, so the simulation needs its own process.
 """
 
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import structlog
 
 from dataplane.nft import rules as nft_rules
-from orchestrator.agents import edge, newcomers, watch
-from orchestrator.agents.edge import PoolSteering
-from orchestrator.agents.node import PoolAnswers
-from orchestrator.agents.shell import Shell
-from orchestrator.intent.reading import Intent
+from dataplane.probe import prober
+from orchestrator.agents.controller import Duty
+from orchestrator.agents.edge import controller as edge
+from orchestrator.agents.edge import health, tcp_probe
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.runtime import Shell
+from orchestrator.intent.loader import Intent
 from orchestrator.leader.loop import LeaderLoop
-from orchestrator.wiring import act, decide
+from orchestrator.wiring import agents, orchestrator, replica
 from tests.agents.fakes import key_of
 from tests.agents.node_world import FakeResponder
 from tests.contract.kernel import fakes as kernel
-from tests.sim import senses
+from tests.sim import senses, uplinks
 from tests.sim.etcd import SimStore
 from tests.sim.virtual_time import CURRENT, VirtualClock, here
 
@@ -31,7 +33,7 @@ READ_EVERY_S = 0.5
 
 
 class KnownEdge(PoolSteering):
-    """An edge's steering whose host knows it."""
+    """The edge controller, registered with its simulated host."""
 
     def __init__(self, shell: Shell, **parts: Any) -> None:
         super().__init__(shell, **parts)
@@ -39,7 +41,7 @@ class KnownEdge(PoolSteering):
 
 
 class KnownNode(PoolAnswers):
-    """A gateway's answers whose host knows them."""
+    """The node controller, registered with its simulated host."""
 
     def __init__(self, shell: Shell, **parts: Any) -> None:
         super().__init__(shell, **parts)
@@ -71,7 +73,7 @@ class Manifests:
 
 
 class NoSocket:
-    """In place of a server that nobody asks."""
+    """A no-op replacement for the admin socket servers."""
 
     def __init__(self, *_settings: object) -> None:
         pass
@@ -95,8 +97,8 @@ def _clock() -> VirtualClock:
     return clock
 
 
-async def _machine(*_settings: object) -> act.Host:
-    machine: act.Host = here().machine()
+async def _machine(*_settings: object) -> agents.Host:
+    machine: agents.Host = here().machine()
     return machine
 
 
@@ -108,40 +110,47 @@ def _say(_logger: object, _method: str, event: Any) -> Any:
 
 
 REPLACED: dict[tuple[Any, str], Any] = {
-    (act, "BootClock"): _clock,
-    (act, "until_signalled"): lambda: here().asked,
-    (act, "machine"): _machine,
-    (act, "open_store"): _store,
-    (act, "parking_key"): lambda: key_of(f"parking-{here().world.number()}"),
-    (act, "Bird"): lambda _client: here().bird,
-    (act, "Removals"): senses.Removals,
-    (act, "Reach"): senses.Lan,
-    (act, "ProbeNamespace"): FakeResponder,
-    (act, "PoolSteering"): KnownEdge,
-    (act, "PoolAnswers"): KnownNode,
-    (act, "agent_socket"): NoSocket,
-    (act, "settle_memory"): lambda: None,
-    (decide, "BootClock"): _clock,
-    (decide, "until_signalled"): lambda: here().asked,
-    (decide, "open_store"): _store,
-    (decide, "Instance"): lambda *_: SimpleNamespace(id=here().instance, close=lambda: None),
-    (decide, "LeaderLoop"): KnownLoop,
-    (decide, "AdminServer"): NoSocket,
-    (decide, "IntentFolder"): Manifests,
-    (decide, "settle_memory"): lambda: None,
-    (decide, "new_id"): lambda: f"generation-{here().world.number()}",
-    (decide, "stamp"): lambda: "2030-01-01T00:00:00Z",
-    (decide, "wall_ms"): lambda: here().world.wall_ms(),
+    (agents, "BootClock"): _clock,
+    (agents, "until_signalled"): lambda: here().asked,
+    (agents, "machine"): _machine,
+    (agents, "open_store"): _store,
+    (agents, "parking_key"): lambda: key_of(f"parking-{here().world.number()}"),
+    (agents, "Bird"): lambda _client: here().bird,
+    (agents, "Removals"): senses.Removals,
+    (agents, "Reach"): senses.reach,
+    (agents, "Connections"): lambda *_parts, **_options: Duty(),  # the simulated kernels have no conntrack
+    (agents, "read_private_key"): lambda _path: None,  # simulated hosts have no key file
+    (agents, "TlsIdentity"): lambda _key: SimpleNamespace(certificate=""),
+    (agents, "ProbeNamespace"): FakeResponder,
+    (agents, "PoolSteering"): KnownEdge,
+    (agents, "PoolAnswers"): KnownNode,
+    (agents, "ForwardPath"): lambda *_parts: Duty(),  # the simulated kernels have no foreign rules
+    (agents, "PortMappings"): lambda *_parts: Duty(),  # nor sockets or neighbour tables
+    (agents, "agent_socket"): NoSocket,
+    (agents, "settle_memory"): lambda: None,
+    (orchestrator, "BootClock"): _clock,
+    (orchestrator, "until_signalled"): lambda: here().asked,
+    (orchestrator, "open_store"): _store,
+    (orchestrator, "Instance"): lambda *_: SimpleNamespace(id=here().instance, close=lambda: None),
+    (replica, "LeaderLoop"): KnownLoop,
+    (orchestrator, "AdminServer"): NoSocket,
+    (replica, "IntentFolder"): Manifests,
+    (replica, "settle_memory"): lambda: None,
+    (replica, "new_id"): lambda: f"generation-{here().world.number()}",
+    (replica, "stamp"): lambda: "2030-01-01T00:00:00Z",
+    (replica, "wall_ms"): lambda: here().world.wall_ms(),
     (edge, "RouteEvents"): senses.Signals,
-    (watch, "Prober"): senses.Probe,
-    (newcomers, "ConnectProbe"): senses.Newcomer,
-    (nft_rules, "_render"): partial(json.dumps, sort_keys=True),  # the same rules, written in C
+    (health, "Prober"): senses.Probe,
+    (prober, "EchoSocket"): uplinks.Echo,
+    (prober, "Counters"): uplinks.TunnelCounters,
+    (tcp_probe, "ConnectProbe"): senses.Newcomer,
+    (nft_rules, "_render"): lambda objects: json.dumps({"nftables": objects}, sort_keys=True),  # compact, so faster
     (kernel, "read_private_key"): lambda _path: SimpleNamespace(public=here().public_key),
 }
 
 
 def set_stage(heard: bool = False) -> None:
-    """Replace them, for good. `heard`: whether the daemons' log is wanted."""
+    """Apply the patches. With `heard`, the daemons' logs are captured."""
     for (module, name), value in REPLACED.items():
         assert hasattr(module, name), f"{module.__name__} has no {name} any more"
         setattr(module, name, value)

@@ -14,14 +14,16 @@ QUICK = (
     "a number is taken twice",
     "commands are obeyed before they are written down",
 )
-"""Those that are looked for at each run of all tests; `make chaos` looks for the others."""
+"""Those that are looked for at each run of all tests; the others are in `make test-system` or `make chaos`."""
+
+
+def tier(name):
+    return () if name in QUICK else pytest.mark.system if PLANTED[name].egress else pytest.mark.chaos
 
 
 @pytest.mark.many
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.chaos) for name in PLANTED]
-)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=tier(name)) for name in PLANTED])
 def test_a_planted_fault_is_found(name: str) -> None:
     answer = run("--plant", name, "--seeds", "5")
     assert answer.returncode == 0, answer.stdout + answer.stderr

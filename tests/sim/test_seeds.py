@@ -5,6 +5,8 @@ import pytest
 from tests.sim.aims import ROWS
 from tests.sim.batches import AT_ONCE, BATCHES, batch, run
 
+SYSTEM_BATCHES = [first for first in BATCHES if first >= 50]
+"""`make test` runs the first 50 seeds, `make test-system` the others."""
 LEAST_MET = 0.9
 """Of the rows of the pool's table. 84 of 87 were met when this was written, some by one trial alone: a change of the
 product may lose those, as all trials differ then. No way leads yet to PlanSuperseded in Withdrawn, PeerUpdated and
@@ -13,7 +15,9 @@ StandbyAdvertising."""
 
 @pytest.mark.many
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("first", BATCHES)
+@pytest.mark.parametrize(
+    "first", [pytest.param(first, marks=pytest.mark.system if first in SYSTEM_BATCHES else ()) for first in BATCHES]
+)
 def test_faults_harm_nothing_for_good(first: int, tmp_path_factory: pytest.TempPathFactory) -> None:
     found = batch(first, tmp_path_factory)
     assert found.code == 0, found.said
@@ -21,9 +25,14 @@ def test_faults_harm_nothing_for_good(first: int, tmp_path_factory: pytest.TempP
 
 
 @pytest.mark.many
+@pytest.mark.system
 @pytest.mark.timeout(3600)
 def test_the_trials_meet_the_pools_table(tmp_path_factory: pytest.TempPathFactory) -> None:
-    met = {(source, event, dest) for first in BATCHES for source, event, dest, _ in batch(first, tmp_path_factory).rows}
+    met = {
+        (source, event, dest)
+        for first in SYSTEM_BATCHES
+        for source, event, dest, _ in batch(first, tmp_path_factory).rows
+    }
     assert len(met) >= LEAST_MET * len(ROWS), f"{len(met)} of {len(ROWS)}; not met: {sorted(ROWS - met)}"
 
 

@@ -1,37 +1,39 @@
-"""A trial: what happens to one installation, drawn from a number, and the verdict on it."""
+"""One trial: a fault schedule drawn from a seed, run against one installation."""
 
 import tempfile
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from pathlib import Path
 from random import Random
 
 from fsm.records import HistoryEntry
 from tests.sim.aims import ENTERED_BY, ROWS, Step, steps
 from tests.sim.aims import size as needed
+from tests.sim.egress import EGRESS_STEPS, EgressInstallation
 from tests.sim.faults import FAULTS, Scene
 from tests.sim.installation import Enough, Installation
 from tests.sim.orders import ORDERS
 from tests.sim.virtual_time import BEGIN_S, Livelock
 
 KINDS, STRIKES = 3, 5
-"""Few kinds of faults in one trial, and those several times: they meet each other more often than a bit of all."""
+"""Fault types and faults per trial. Repeating a few types makes them overlap more often."""
 SOON_S = (0.0, 0.0005, 0.002, 0.05, 0.5)
-"""After a pool has entered a state."""
+"""Possible delays between a pool entering a state and a fault."""
 SPAN_S = 46.0
 """Faults begin within this time, and are healed some ten seconds later at most."""
 PATIENCE_S = 11.0
 """So long a step waits for the state in which it shall happen."""
 QUIET_S = 2.0
-"""So long all has to be as it should be: a move for the better may follow."""
+"""How long the system must stay converged, since a planned move may still follow."""
 SETTLES_S = 150.0
 """Deadlines, back-off and the time that etcd's leases need, in sum."""
 
 
 @dataclass
 class Verdict:
-    """What became of a trial."""
+    """The result of a trial."""
 
     seed: int
     strikes: list[str]
@@ -43,14 +45,15 @@ class Verdict:
     writes: int = 0
     size: str = ""
     said: list[str] = field(default_factory=list)
+    egress: bool = False
 
 
 @dataclass(frozen=True)
 class Task:
-    """Which trial. `only`: numbers of the steps that happen; the others are left out, and change nothing by that.
+    """The parameters of a trial.
 
-    `way`: all that happens, in place of what is drawn, at so many edges. `plant` names a fault that was made in the
-    product: one finding is enough then.
+    `only` selects steps by number without changing the others' randomness. `way` replaces the random schedule, with
+    `edges` edges. `plant` names a planted fault; the trial then ends at the first finding.
     """
 
     seed: int
@@ -58,12 +61,18 @@ class Task:
     way: tuple[Step, ...] = ()
     edges: int = 1
     plant: str = ""
+    rtt_ms: int | None = None
+    """Round trip between edges and gateways. None: drawn for trials with network faults, and else not modelled."""
+    moves: int | None = None
+    """How often the trial's pool has to change its owner, if that is known."""
+    egress: bool = False
+    """Whether the installation has compute nodes and egress policies."""
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
-    """The size of the installation, and what happens to it: `STRIKES` faults and more, a move and an operator's order.
+    """Draw the installation's size and its schedule: at least `STRIKES` faults, a move and an operator request.
 
-    Some lead to a row of the pool's table, and in the second half to another one; the others are of `KINDS` kinds.
+    Each half of a pool trial aims at one row of the pool's table. The other faults are of `KINDS` random types.
     """
     random = Random(f"trial {task.seed}")
     size = {"gateways": random.choice((2, 3)), "edges": random.choice((1, 1, 2)), "pools": random.choice((1, 2, 3))}
@@ -76,6 +85,9 @@ def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
     drawn = _timed(random, way, 0.0)
     if task.way:
         return size, drawn
+    if task.egress:
+        kinds = [sorted(EGRESS_STEPS)] * 8 + [sorted(FAULTS)] * 3 + [["power_cut"], ["move", "hold", "drain_gateway"]]
+        return size, [_chance(random, each) for each in kinds]
     drawn += _timed(random, then, SPAN_S / 2)
     some = random.sample(sorted(FAULTS), KINDS)
     drawn += [_chance(random, [kind]) for kind in some]
@@ -85,7 +97,7 @@ def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
 
 
 def _timed(random: Random, way: Sequence[Step], from_s: float) -> list[Step]:
-    """The steps of a way that begins at about that time."""
+    """Schedule a sequence of steps to begin at about `from_s`."""
     begin_s = random.uniform(0.0, 2.0)
     return [
         replace(step, after_s=step.after_s + (random.choice(SOON_S) if step.state else begin_s), from_s=from_s)
@@ -94,13 +106,13 @@ def _timed(random: Random, way: Sequence[Step], from_s: float) -> list[Step]:
 
 
 def _chance(random: Random, kinds: Sequence[str]) -> Step:
-    """At some time, or when some pool is on its way."""
+    """A random step, at a random time or when a pool enters a random state."""
     state = random.choice(["", "", "", *ENTERED_BY])
     return Step(random.choice(kinds), random.choice(SOON_S) if state else random.uniform(0, SPAN_S), state=state)
 
 
 class Trial:
-    """One run of it."""
+    """One execution of a `Task`."""
 
     def __init__(self, task: Task) -> None:
         self.seed = task.seed
@@ -108,13 +120,19 @@ class Trial:
         self.steps = {number: step for number, step in enumerate(drawn) if task.only is None or number in task.only}
         memory = Path("/dev/shm")
         folder = tempfile.mkdtemp(prefix="bgplb-sim-", dir=memory if memory.is_dir() else None)
-        self.world = Installation(task.seed, Path(folder), **size)
+        self.world = (EgressInstallation if task.egress else Installation)(task.seed, Path(folder), **size)
         self.world.brief = bool(task.plant)
         self.size = ", ".join(f"{number} {what}" for what, number in size.items())
         self.done: list[str] = []
+        self.moves, rtt_ms = task.moves, task.rtt_ms
+        if rtt_ms is None and any(step.kind in ("blip", "saturate") for step in drawn):
+            rtt_ms = Random(f"{task.seed} rtt").randrange(300)
+        if rtt_ms is not None:
+            self.world.wires.packets, self.world.wires.rtt_s = True, max(rtt_ms, 1) / 1000
+            self.size += f", {rtt_ms} ms"
 
     def run(self) -> Verdict:
-        """All of it."""
+        """Start the installation, inject the faults, heal them, and wait for convergence."""
         began_s, world = time.process_time(), self.world
         try:
             world.start()
@@ -124,6 +142,7 @@ class Trial:
             world.run(SPAN_S + 7.0)
             self._heal()
             self._settle()
+            self._count_moves()
         except Livelock as error:
             world.found(f"livelock: {error}")
         except Enough:
@@ -134,10 +153,18 @@ class Trial:
         return Verdict(
             self.seed, self.done, found, world.judge.met, world.loop.now - BEGIN_S, time.process_time() - began_s,
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.said],
+            isinstance(world, EgressInstallation),
         )  # fmt: skip
 
+    def _count_moves(self) -> None:
+        if self.moves is not None:
+            history = self.world.judge.histories[f"{self.pool}#0"]
+            owners = [owner for owner, _ in groupby(entry.owner for entry in history if entry.owner)]
+            if len(owners) - 1 != self.moves:
+                self.world.found(f"moves: expected {self.moves}, but the owners were {', '.join(owners)}")
+
     def _await(self, number: int, step: Step) -> None:
-        """Take the step at its time, or when a pool is where it shall meet it; if none comes there, all the same."""
+        """Run a step at its time or when a pool enters its state, but after `PATIENCE_S` at the latest."""
         if step.from_s:
             self.world.later(step.from_s, lambda: self._await(number, replace(step, from_s=0.0)))
             return
@@ -164,10 +191,10 @@ class Trial:
             pool = list(self.world.pools)[-1]
         self.done.append(f"{number}: at {self.world.loop.now - BEGIN_S:.4f} s {step.kind} ({pool})")
         scene = Scene(self.world, Random(f"{self.seed} {number} {step.kind}"), pool, step.whom, step.lasting)
-        (FAULTS.get(step.kind) or ORDERS[step.kind])(scene)
+        (FAULTS | ORDERS | EGRESS_STEPS)[step.kind](scene)
 
     def _heal(self) -> None:
-        """No fault is left, and the operator has taken back what he ordered."""
+        """Wait for the faults to end, and undo holds, drains and membership changes."""
         world = self.world
         world.run(4.0)
         world.change(gateways=tuple(world.gateways), edges=world.every_edge)

@@ -18,7 +18,7 @@ Ts = TypeVarTuple("Ts")
 
 BEGIN_S = 1000.0
 AT_ONCE = 60_000
-"""So many callbacks within 10 virtual milliseconds: nothing will ever come of it."""
+"""This many callbacks within 10 virtual milliseconds count as a livelock."""
 NOBODY = Context()
 """The context of what belongs to no process: wires, servers, faults."""
 
@@ -28,7 +28,7 @@ class Livelock(Exception):
 
 
 class Fate(IntEnum):
-    """What becomes of a process' callbacks."""
+    """Whether a process's callbacks run, wait or are dropped."""
 
     RUNS = 0
     DOOMED = 1
@@ -37,7 +37,7 @@ class Fate(IntEnum):
 
 
 class Disk(Protocol):
-    """What threads of a process work on."""
+    """The simulated disk behind a process's worker threads."""
 
     def takes_s(self) -> float:
         """How long the next piece of work takes."""
@@ -237,7 +237,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return self.create_task(coroutine, context=context)
 
     def kill(self, process: Process) -> None:
-        """Now, between two awaits."""
+        """Kill a process immediately, between two awaits."""
         process.fate = Fate.DEAD
         process.kept += [task for task in asyncio.all_tasks(self) if isinstance(task, Task) and task.process is process]
 

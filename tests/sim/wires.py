@@ -1,10 +1,12 @@
-"""The wires between edges and gateways: who hears whom, which sessions are up, and what BIRD learns by them."""
+"""The simulated network between edges and gateways: reachability, BGP sessions and learned routes."""
 
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from random import Random
 from typing import TYPE_CHECKING
 
 from fsm.records import Tunnel
+from tests.sim.uplinks import Uplink
 from tests.sim.virtual_time import NOBODY, Call, VirtualLoop
 
 if TYPE_CHECKING:
@@ -17,7 +19,7 @@ BREATH_S = 0.0005
 
 
 class Wires:
-    """Everything between the machines. `changed` is called whenever something may pass, or not any more."""
+    """All links between hosts. Call `changed` whenever connectivity may have changed."""
 
     def __init__(self, loop: VirtualLoop, random: Random) -> None:
         self._loop, self._random = loop, random
@@ -32,6 +34,14 @@ class Wires:
         self._turning: dict[tuple[str, str], Call] = {}
         """Sessions that are about to come or to fall."""
         self._noted = False
+        self.random = random
+        self.packets = False
+        """Whether probes travel packet by packet, over `uplinks`, with a round trip of `rtt_s`."""
+        self.rtt_s = 0.0
+        self.uplinks = defaultdict(Uplink)
+        self.replies = Counter()
+        self.starved: set[str] = set()
+        """Gateways whose BFD packets are stuck in a queue."""
 
     def changed(self) -> None:
         if not self._noted:
@@ -104,14 +114,14 @@ class Wires:
     def _judge_session(self, edge: "EdgeHost", gateway: "GatewayHost", device: str, passes: bool) -> None:
         key = (edge.name, gateway.name)
         able = passes and edge.bird.alive and gateway.bird.alive and bool(edge.bird.text and gateway.bird.text)
-        able = able and gateway.name.replace("-", "_") in edge.bird.text
+        able = able and gateway.name.replace("-", "_") in edge.bird.text and gateway.name not in self.starved
         if able == (key in self._up):
             if key in self._turning:
                 self._turning.pop(key).cancel()
         elif key not in self._turning:
             # A dead BIRD closes its connections; a dead machine or wire says nothing.
             falls_s = 0.003 if passes else DETECT_S * self._random.uniform(0.75, 1.05)
-            seconds = self._random.uniform(0.3, 1.5) if able else falls_s
+            seconds = self._random.uniform(0.3, 1.5) + 4 * self.rtt_s if able else falls_s + self.rtt_s / 2
             self._turning[key] = self._loop.call_later(seconds, self._turn, key, device if able else "", context=NOBODY)
 
     def _turn(self, key: tuple[str, str], device: str) -> None:

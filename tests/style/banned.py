@@ -22,9 +22,11 @@ ADAPTERS = (
     "dataplane/*.py",
     "birdctl/client.py",
     "orchestrator/daemon/admin.py",
-    "orchestrator/daemon/asking.py",
+    "orchestrator/daemon/admin_client.py",
     "orchestrator/store/etcd*.py",
     "orchestrator/daemon/http.py",
+    "orchestrator/site/join/client.py",
+    "orchestrator/site/join/endpoint.py",
 )
 # In a package of adapters, these only compute.
 PURE = ("dataplane/diff*.py", "dataplane/model.py", "dataplane/errors.py")
@@ -58,7 +60,7 @@ BANS = (
             "datetime.date.today",
         ),
         # The reader of the kernel's route messages is synchronous: it can wait only by the loop's own timer.
-        (*OUTERMOST, "dataplane/rtnetlink/events.py", "dataplane/probe/due.py"),
+        (*OUTERMOST, "dataplane/rtnetlink/events.py", "dataplane/probe/timer.py"),
         methods=("call_later", "call_at"),
     ),
     Ban(

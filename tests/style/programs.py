@@ -5,7 +5,21 @@ import ast
 from tests.style.banned import dotted, imported_names
 from tests.style.sources import Finding, Source
 
-ALLOWED = frozenset({"nft", "ip", "wireguard-go", "journalctl", "systemctl"})
+ALLOWED = frozenset(
+    {
+        "nft",
+        "ip",
+        "wireguard-go",
+        "journalctl",
+        "systemctl",
+        "systemd-sysusers",
+        "etcd",
+        "ufw",
+        "firewall-cmd",
+        "iptables",
+        "ip6tables",
+    }
+)
 # The names of a file's own table of what it may start.
 GUARDS = frozenset({"PROGRAMS", "PACKAGES"})
 STARTERS = frozenset(

@@ -84,7 +84,7 @@ def test_nobody_to_ask_is_said_and_is_no_failure(
     audit: ModuleType, lock: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert audit.main(["--vulnerability-service", "osv", "--osv-url", "http://127.0.0.1:9/v1/query"], lock) == 0
-    assert "not checked: no source of vulnerabilities is reachable" in capfd.readouterr().out
+    assert "not checked: no vulnerability database is reachable" in capfd.readouterr().out
 
 
 def test_a_source_that_knows_none_of_them_has_checked_nothing(
@@ -94,7 +94,7 @@ def test_a_source_that_knows_none_of_them_has_checked_nothing(
     packages = [{"name": name, "skip_reason": "not found"} for name in ("sound", "ill")]
     monkeypatch.setattr(audit, "ask", lambda lock, options: ({"dependencies": packages, "fixes": []}, ""))
     assert audit.main([]) == 0
-    assert "not checked: the source that is reachable knows none of the 2 packages" in capfd.readouterr().out
+    assert "not checked: the database knows none of the 2 packages" in capfd.readouterr().out
 
 
 def test_make_lint_does_it() -> None:

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.docs.pages import read_page
 from tests.style.newcomer import LOCKED, NEEDS, Newcomer, index
-from tests.style.sources import REPOSITORY
 
 pytestmark = [pytest.mark.servers, pytest.mark.timeout(300)]
 ALL = dict.fromkeys(NEEDS, LOCKED)
@@ -35,7 +35,7 @@ def test_the_locked_set_is_installed_and_nothing_else_is_fetched(machine: Newcom
     machine.lock()
     done = machine.set_up()
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "making .venv" in done.stdout
+    assert "creating .venv" in done.stdout
     assert sorted(machine.fetched) == FILES
     assert machine.installed() == {**ALL, "bgplb": "0"}
     done = machine.set_up()
@@ -61,7 +61,7 @@ def refuse(newcomer: Newcomer) -> str:
 
 def test_a_lock_that_is_not_whole_is_refused(newcomer: Newcomer) -> None:
     newcomer.lock("auditor", "files-store", "tiny-back-end")
-    assert re.search(r"requirements\.lock is not whole .*make lock.*: auditor 1.0 requires cache", refuse(newcomer))
+    assert re.search(r"requirements\.lock is incomplete .*make lock.*: auditor 1.0 requires cache", refuse(newcomer))
 
 
 def test_a_package_without_a_hash_or_with_another_is_refused(newcomer: Newcomer) -> None:
@@ -79,9 +79,8 @@ def test_without_a_network_it_says_so(newcomer: Newcomer, monkeypatch: pytest.Mo
 
 
 def test_the_installation_from_a_clone_is_the_locked_one(newcomer: Newcomer) -> None:
-    """What docs/by-hand.md tells pip to do, where there are no packages."""
-    page = (REPOSITORY / "docs" / "by-hand.md").read_text()
-    section = page.split("\n## 7. ")[1].split("\n## ")[0]
+    """What docs/install.md tells pip to do, where there are no packages."""
+    section = read_page("docs/install.md").section("Without packages").text
     lines = [line for line in section.splitlines() if "/pip install" in line]
     assert len(lines) == 2
     newcomer.lock().rename(newcomer.folder / "requirements-run.lock")

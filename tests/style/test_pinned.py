@@ -12,6 +12,7 @@ from types import ModuleType
 import pytest
 from rattler import Channel
 
+from tests.pinned import BUILT
 from tests.style.sources import REPOSITORY, SETUP
 
 GO = """\
@@ -51,16 +52,29 @@ def put_go(home: Path, then: str = "") -> None:
     (home / "bin" / "go").chmod(0o755)
 
 
-def test_without_go_it_is_one_line(
-    module: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(("ci", "code", "outcome"), [("", 0, "are skipped"), ("true", 8, "failed")])
+def test_a_missing_go_fails_only_in_ci(
+    module: ModuleType,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    ci: str,
+    code: int,
+    outcome: str,
 ) -> None:
+    monkeypatch.setenv("CI", ci)
     monkeypatch.setattr(module, "find_go", lambda: None)
     monkeypatch.setattr(module, "PROGRAMS", {"etcd": module.PROGRAMS["etcd"]})
-    assert module.start() == 0
-    said = capsys.readouterr().out
-    assert re.fullmatch(r"setup: no Go, so no etcd \S+: the tests that need them are skipped\n", said)
-    with pytest.raises(Exception, match=r"no etcd 3\.\S+, and no Go to build it"):
-        module.make(module.PROGRAMS["etcd"])
+    assert module.start() == code
+    last = "".join(capfd.readouterr()).splitlines()[-1]
+    assert re.search(r"no etcd 3\.\S+, and no Go to build it", last)
+    assert outcome in last
+
+
+def test_make_test_prepares_exactly_what_its_tests_may_use(module: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    made = set()
+    monkeypatch.setattr(module, "make", lambda program: made.add(program.name))
+    assert module.start(with_builds=False) == 0
+    assert made == set(module.PROGRAMS) - BUILT
 
 
 @pytest.mark.parametrize("name", ["etcd", "metallb-controller"])
@@ -107,7 +121,7 @@ def test_a_package_is_unpacked_only_if_its_hash_is_the_one_that_is_known(
         archive.addfile(tarfile.TarInfo("bin/tool"))
     monkeypatch.setattr(fetching, "CHANNEL", Channel(package.parent.parent.as_uri()))
     assert fetching.main(package.name, "0" * 64, str(tmp_path)) == 8
-    assert re.search("tool-1.2.3.* has the SHA-256 .*, and not 0000", capsys.readouterr().err)
+    assert re.search("tool-1.2.3.* has the SHA-256 .*, expected 0000", capsys.readouterr().err)
     assert not (tmp_path / "bin" / "tool").exists()
     assert fetching.main(package.name, hashlib.sha256(package.read_bytes()).hexdigest(), str(tmp_path)) == 0
     assert (tmp_path / "bin" / "tool").exists()

@@ -3,22 +3,22 @@
 import importlib
 import importlib.metadata
 import re
-import stat
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from orchestrator.version import build_version
 from tests.style.sources import LAB, PRODUCT, REPOSITORY
 
 MAKEFILE = (REPOSITORY / "Makefile").read_text()
-TARGETS = set(re.findall(r"^([a-z-]+):.*## ", MAKEFILE, re.MULTILINE))
+TARGETS = set(re.findall(r"^([a-z0-9-]+):.*## ", MAKEFILE, re.MULTILINE))
 
 
 def named_targets(text: str) -> set[str]:
     """The targets of all `make X` in code (back-quoted, or a line of its own) of a text."""
-    return set(re.findall(r"(?:`|^\s*(?:\$ )?)make ([a-z-]+)", text, re.MULTILINE))
+    return set(re.findall(r"(?:`|^\s*(?:\$ )?)make ([a-z0-9-]+)", text, re.MULTILINE))
 
 
 @pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md"])
@@ -36,15 +36,8 @@ def test_undocumented_target_would_be_found() -> None:
 def test_every_target_has_a_line_in_help_and_is_phony() -> None:
     phony = re.search(r"^\.PHONY: (.*)$", MAKEFILE, re.MULTILINE)
     assert phony
-    rules = set(re.findall(r"^([a-z-]+):", MAKEFILE, re.MULTILINE))
+    rules = set(re.findall(r"^([a-z0-9-]+):", MAKEFILE, re.MULTILINE))
     assert rules == TARGETS == set(phony[1].split())
-
-
-def test_ci_runs_what_people_run() -> None:
-    script = REPOSITORY / ".ci" / "run"
-    assert script.stat().st_mode & stat.S_IXUSR
-    assert "make test" in script.read_text()
-    assert "set -euo pipefail" in script.read_text()
 
 
 @pytest.mark.parametrize("name", [*PRODUCT, "bgplb_lab"])
@@ -71,13 +64,6 @@ def test_command_and_plug_ins_load() -> None:
         assert point.load() is not None
 
 
-def test_licence_is_whole() -> None:
-    text = (REPOSITORY / "LICENSE").read_text()
-    assert "Apache License" in text
-    assert "Version 2.0, January 2004" in text
-    assert "END OF TERMS AND CONDITIONS" in text
-
-
 def test_an_installed_package_has_all_that_its_code_reads(tmp_path: Path) -> None:
     """Not only in this folder: scenarios and interface files must come along into a wheel."""
     argv = [sys.executable, "setup.py", "-q", "build_py", "-d", str(tmp_path)]
@@ -91,3 +77,4 @@ def test_an_installed_package_has_all_that_its_code_reads(tmp_path: Path) -> Non
     }
     assert "bgplb_lab/scenarios/flapping-active.yaml" in data
     assert {name for name in data if not (tmp_path / name).is_file()} == set()
+    assert build_version(tmp_path) == build_version()

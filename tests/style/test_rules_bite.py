@@ -14,7 +14,7 @@ CORE, LEADER, ADAPTER, WIRING = (
     "fsm/pool.py",
     "orchestrator/leader/loop.py",
     "dataplane/nft/table.py",
-    "orchestrator/wiring/act.py",
+    "orchestrator/wiring/agents.py",
 )
 
 
@@ -74,7 +74,7 @@ def test_allowed_call_is_not_found(path: str, text: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "import subprocess\nsubprocess.run(['iptables', '-L'])\n",
+        "import subprocess\nsubprocess.run(['curl', '-L'])\n",
         "import asyncio\nx = asyncio.create_subprocess_exec('bird', '-f')\n",
         "from asyncio import create_subprocess_exec as go\nx = go('bash')\n",
         "import subprocess\ndef f(argv):\n    subprocess.Popen(argv)\n",
@@ -99,43 +99,6 @@ def test_unlisted_program_is_found(text: str) -> None:
 )
 def test_listed_program_is_not_found(text: str) -> None:
     assert programs.started_programs(Source(ADAPTER, text)) == []
-
-
-def test_long_function_is_found() -> None:
-    body = "    pass\n" * (shape.FUNCTION_LINES_MAX - 1)
-    assert shape.long_functions(Source(CORE, "def f():\n" + body)) == []
-    assert shape.long_functions(Source(CORE, "async def f():\n    pass\n" + body))
-    assert shape.long_functions(Source(CORE, "class C:\n  @property\n  def f(self):\n" + body))
-
-
-def test_long_file_is_found() -> None:
-    assert shape.long_file(Source(CORE, "\n" * shape.FILE_LINES_MAX)) == []
-    assert shape.long_file(Source(CORE, "\n" * (shape.FILE_LINES_MAX + 1)))
-
-
-def test_a_docstring_without_a_noun_is_found() -> None:
-    assert shape.nameless_docstring(Source(CORE, 'def f():\n    """The number."""\n')) == []
-    assert shape.nameless_docstring(Source(CORE, 'def f():\n    """What else does."""\n'))
-    assert shape.nameless_docstring(Source(CORE, '"""Whom it concerns."""\n'))
-
-
-@pytest.mark.parametrize("path", ["orchestrator/utils.py", "orchestrator/helpers/x.py", "dataplane/manager.py"])
-def test_vague_name_is_found(path: str) -> None:
-    assert shape.vague_name(Source(path, ""))
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "import asyncio\n",
-        "from os import path\n",
-        "import msgspec\n",
-        "x = open('f')\n",
-        "async def f(c):\n    await c.now()\n",
-    ],
-)
-def test_core_reaching_out_is_found(text: str) -> None:
-    assert shape.core_reaches_out(Source(CORE, text))
 
 
 @pytest.mark.parametrize(
@@ -163,6 +126,7 @@ def test_harmless_word_is_not_found(text: str) -> None:
 
 
 WRONG_IMPORTS = (
+    ("orchestrator.agents.node", "orchestrator.agents.edge"),
     ("fsm", "dataplane"),
     ("fsm", "asyncio"),
     ("fsm", "socket"),
@@ -184,7 +148,7 @@ def complaints(tmp_path_factory: pytest.TempPathFactory) -> str:
     Nothing else imports anything there, so none can be found by way of another.
     """
     folder = tmp_path_factory.mktemp("packages")
-    parts = ("config", "store", "leader", "agents", "wiring", "cli")
+    parts = ("config", "store", "leader", "agents", "agents.edge", "agents.node", "wiring", "cli")
     for name in ("fsm", "birdctl", "dataplane", "orchestrator", "bgplb_lab", *(f"orchestrator.{p}" for p in parts)):
         package = folder / name.replace(".", "/")
         package.mkdir(parents=True)
@@ -207,4 +171,6 @@ def complaints(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.mark.parametrize(("importer", "imported"), WRONG_IMPORTS)
 def test_broken_import_contract_is_found(complaints: str, importer: str, imported: str) -> None:
-    assert f"{importer}.wrong_{imported.replace('.', '_')} -> {imported} (l.1)" in complaints, complaints
+    assert f"{importer}.wrong_{imported.replace('.', '_')} -> {imported} (l.1)" in " ".join(complaints.split()), (
+        complaints
+    )

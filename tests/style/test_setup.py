@@ -51,7 +51,7 @@ def test_the_environment_that_is_there_is_kept(tmp_path: Path) -> None:
         ("Err:1 mirror\n  Temporary failure resolving 'mirror'\nE: Unable to fetch\n", "no network: Temporary failure"),
         ("Reading package lists...\nE: Unable to locate package bird2\n", "E: Unable to locate package bird2"),
         ("ERROR: hashes do not match\nlast words\n", "ERROR: hashes do not match"),
-        ("", "it ended without a word"),
+        ("", "no output"),
     ],
 )
 def test_a_failed_step_says_why(tmp_path: Path, output: str, told: str) -> None:
@@ -154,3 +154,30 @@ def test_what_the_virtual_machine_needs_is_asked_for_only_with_it(monkeypatch: p
     monkeypatch.setattr(module.shutil, "which", lambda name: None)
     with pytest.raises(steps.SetupError, match=r"by hand: .*qemu-system-x86"):
         module.missing_packages(need_venv=False, more=module.NEEDED_FOR_VM)
+
+
+@pytest.mark.parametrize(("absent", "missing"), [({"bird2"}, []), ({"bird3"}, []), ({"bird2", "bird3"}, ["bird2"])])
+def test_either_bird_is_enough(monkeypatch: pytest.MonkeyPatch, absent: set[str], missing: list[str]) -> None:
+    module = script("packages")
+    monkeypatch.setattr(module, "is_installed", lambda name: name not in absent)
+    assert module.missing_packages(need_venv=False, more=[]) == missing
+
+
+def test_setup_refuses_to_remove_a_conflicting_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The real apt-get, in simulation mode and with its own root directory."""
+    fields = "Version: 1\nArchitecture: all\n"
+    files = {
+        "var/lib/dpkg/status": f"Package: bird\n{fields}Status: install ok installed\n",
+        "mirror/Packages": f"Package: bird2\n{fields}Conflicts: bird\nFilename: bird2.deb\nSize: 1\n",
+        "etc/apt/sources.list": f"deb [trusted=yes] file:{tmp_path}/mirror ./\n",
+        "var/lib/apt/lists/partial/empty": "",
+        "var/cache/apt/archives/partial/empty": "",
+        "apt.conf": f'Dir "{tmp_path}";\nAPT::Get::Simulate "1";\nAPT::Sandbox::User "root";\n',
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))
+    module = script("packages")
+    with pytest.raises(module.SetupError, match="that would remove bird: "):
+        module.install_packages(["bird2"], tmp_path / "log")

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import REPOSITORY, TIERS, rank_of, sweep_namespaces, tier_of
+from tests.pinned import pinned
 
 
 def test_quick_tiers_come_first_and_the_lab_last() -> None:
@@ -46,14 +47,69 @@ def test_namespaces_of_dead_runs_are_swept_and_no_others() -> None:
 def suite(tmp_path: Path) -> Path:
     """A folder of tests that is run as this one is."""
     (tmp_path / "tests").mkdir()
-    for name in ("conftest.py", "turns.py"):
+    for name in ("conftest.py", "turns.py", "pinned.py"):
         (tmp_path / "tests" / name).write_text((REPOSITORY / "tests" / name).read_text())
     return tmp_path
 
 
 def start(suite: Path, *options: str) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", "pytest", "-c", str(REPOSITORY / "pyproject.toml"), f"--rootdir={suite}", *options]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-c",
+        str(REPOSITORY / "pyproject.toml"),
+        f"--rootdir={suite}",
+        "-o",
+        f"pythonpath={suite}",
+        *options,
+    ]
     return subprocess.Popen([*command, "tests"], cwd=suite, stdout=subprocess.PIPE, text=True)
+
+
+def run_with_maker(suite: Path, maker: str, file: str, body: str, *options: str) -> str:
+    """Run one test, with `maker` as the script that makes components. Returns pytest's output."""
+    imports = "import time\nfrom bgplb_lab import programs\nfrom tests.pinned import MAKER, pinned\n"
+    test = f"{imports}programs.MAKER = MAKER\ndef test_it():\n    {body}\n"
+    for path, text in ((suite / "deploy/setup/pinned.py", maker), (suite / "tests" / file, test)):
+        path.parent.mkdir(parents=True)
+        path.write_text(text)
+    return start(suite, *options).communicate(timeout=100)[0]
+
+
+SLOW_MAKER = """\
+import os, time
+if not os.path.exists("cached"):
+    time.sleep(4)
+    os.mkdir("cached")
+print("/bin/true")
+"""
+
+
+@pytest.mark.many
+@pytest.mark.parametrize("call", ["pinned('etcd')", "programs.find(['etcd'], print)"])
+def test_the_time_limit_pauses_for_a_build_and_resumes(suite: Path, call: str) -> None:
+    body = f"{call}; open('built', 'w').close(); time.sleep(60)"
+    output = run_with_maker(suite, SLOW_MAKER, "egress/test_x.py", body, "--timeout=3")
+    assert (suite / "built").exists(), output
+    assert "SystemExit: Timeout" in output
+
+
+@pytest.mark.many
+@pytest.mark.parametrize(("ci", "outcome"), [("", "1 skipped"), ("true", "1 failed")])
+def test_a_failed_build_fails_its_test_in_ci(
+    suite: Path, monkeypatch: pytest.MonkeyPatch, ci: str, outcome: str
+) -> None:
+    monkeypatch.setenv("CI", ci)
+    maker = "raise SystemExit('no compiler')"
+    output = run_with_maker(suite, maker, "lab/test_lab_new.py", "pinned('etcd')", "-m", "system")
+    assert outcome in output
+    assert "needs etcd: no compiler" in output
+
+
+def test_a_test_of_make_test_cannot_ask_for_a_build() -> None:
+    with pytest.raises(AssertionError, match="lab-kernel takes a build"):
+        pinned("lab-kernel")
 
 
 HANG = """\
@@ -92,6 +148,26 @@ def test_a_run_that_is_told_to_stop_tears_down(suite: Path, options: tuple[str, 
     finally:
         run.kill()
         run.wait()
+
+
+SIGTERM_IN_FINALIZER = """\
+import signal
+class Finalized:
+    def __del__(self):
+        signal.raise_signal(signal.SIGTERM)
+def pytest_xdist_node_collection_finished():
+    Finalized()
+"""
+
+
+@pytest.mark.many
+def test_sigterm_during_a_finalizer_still_stops_a_parallel_run(suite: Path) -> None:
+    """Python discards exceptions raised in finalizers, including those of a signal handler."""
+    (suite / "terminate.py").write_text(SIGTERM_IN_FINALIZER)
+    (suite / "tests" / "test_slow.py").write_text("import time\ndef test_slow():\n    time.sleep(3)\n")
+    run = start(suite, "-n1", "-p", "terminate")
+    output, _ = run.communicate(timeout=100)
+    assert run.returncode == pytest.ExitCode.INTERRUPTED, output
 
 
 STAMPED = """\

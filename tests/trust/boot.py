@@ -4,7 +4,7 @@ Run as ``unshare --mount --pid --net --uts --ipc --cgroup --fork python boot.py 
 empty folder), ``binds`` (source, target, both absolute; read-only), ``files`` (target -> text), ``modes`` (target ->
 octal text). Nothing of the host can be written from inside: /usr is read-only, all else is memory, and so are the
 kernel's settings but those of the machine's own network. With ``debian``, a folder that has one, that is its root, and
-all that is written there is in memory.
+its changes go to the file system that is mounted on ``root``, where the next boot finds them.
 """
 
 import ctypes
@@ -32,7 +32,7 @@ MASKED = (
     "systemd-pcrphase-sysinit.service", "systemd-pcrphase.service", "systemd-random-seed.service",
     "systemd-remount-fs.service", "systemd-repart.service", "systemd-sysctl.service", "systemd-udev-trigger.service",
     "systemd-udevd-control.socket", "systemd-udevd-kernel.socket", "systemd-udevd.service",
-    "systemd-update-utmp.service",
+    "systemd-update-utmp.service", "e2scrub_reap.service", "getty.target", "systemd-update-utmp-runlevel.service",
 )  # fmt: skip
 """What would look at the machine's hardware or at what machines share, and has nothing to do with a unit of ours."""
 
@@ -72,10 +72,9 @@ def make_devices(folder: Path) -> None:
 
 
 def lay_over(system: str, root: Path) -> None:
-    """Show a whole system at a place, and keep in memory what is changed there."""
-    mount("root", root, "tmpfs", 0, "mode=755")
+    """Show a whole system at a place, and keep its changes in the folder that this hides."""
     for name in ("changed", "aside"):
-        (root / name).mkdir()
+        (root / name).mkdir(exist_ok=True)
     mount("root", root, "overlay", 0, f"lowerdir={system},upperdir={root}/changed,workdir={root}/aside")
     (root / "old").mkdir()
 
@@ -100,8 +99,7 @@ def like_the_host(spec: dict[str, object], root: Path) -> None:
             shutil.copy2(host, root / "etc" / name)
 
 
-def make_root(spec: dict[str, object], root: Path) -> None:
-    lay_over(str(spec["debian"]), root) if spec["debian"] else like_the_host(spec, root)
+def configure(spec: dict[str, object], root: Path) -> None:
     # An id, or systemd takes this for the first start ever and enables every service of /usr.
     (root / "etc/machine-id").write_text(secrets.token_hex(16) + "\n")
     units = root / "etc/systemd/system"
@@ -113,6 +111,13 @@ def make_root(spec: dict[str, object], root: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
         path.chmod(int(spec["modes"].get(target, "644"), 8))  # type: ignore[attr-defined]
+
+
+def make_root(spec: dict[str, object], root: Path) -> None:
+    first_boot = not (root / "changed").exists()
+    lay_over(str(spec["debian"]), root) if spec["debian"] else like_the_host(spec, root)
+    if first_boot:
+        configure(spec, root)
     make_devices(root / "dev")
     mount("run", root / "run", "tmpfs", MS_NOSUID | MS_NODEV, "mode=755")
     (root / "run/netns").mkdir()

@@ -1,4 +1,4 @@
-"""docs/by-hand.md, typed into the same six machines: each step takes its text from the page."""
+"""The manual setup of docs/install.md, typed into the same six machines: each step takes its text from the page."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -10,20 +10,20 @@ class ByHand(Installation):
 
     def install(self) -> None:
         self.programs()
-        authority, every, _ = blocks("by-hand", 1, "sh")
+        authority, every, _ = blocks("Certificates", "sh")
         self["orch-1"].type(authority + every)
         self._etcd()
         for name in ORCHESTRATORS:
             self._orchestrator(name)
         self._keys(EDGE, "bgplb-edge-edge-1")
-        self[EDGE].write("/etc/bgplb/edge-agent.yaml", blocks("by-hand", 4, "yaml")[0])
-        self[EDGE].type(blocks("by-hand", 4, "sh")[0])
+        self[EDGE].write("/etc/bgplb/edge-agent.yaml", blocks("Edge", "yaml")[0])
+        self[EDGE].type(blocks("Edge", "sh")[0])
         for number, name in enumerate(GATEWAYS, 1):
             self._gateway(name, number)
         self.serve()
         self.bring("orch-1", "bgplb-operator-alice.pem", "bgplb-operator-alice.key")
-        self["orch-1"].write("/etc/bgplb/cli.yaml", blocks("by-hand", 6, "yaml")[0])
-        self["orch-1"].type(blocks("by-hand", 6, "sh")[0], ARRIVED)
+        self["orch-1"].write("/etc/bgplb/cli.yaml", blocks("Operator", "yaml")[0])
+        self["orch-1"].type(blocks("Operator", "sh")[0], ARRIVED)
 
     def bring(self, name: str, *files: str) -> None:
         """Carry `ca.pem` and files of a machine's own there."""
@@ -31,8 +31,8 @@ class ByHand(Installation):
             self[name].write(f"{ARRIVED}/{file}", self["orch-1"].read(f"/root/pki/{file}"), 0o600)
 
     def _etcd(self) -> None:
-        prepare, restart, bootstrap = blocks("by-hand", 2, "sh")
-        (settings,) = blocks("by-hand", 2, "ini")
+        prepare, restart, bootstrap = blocks("etcd", "sh")
+        (settings,) = blocks("etcd", "ini")
         for name in ORCHESTRATORS:
             self.bring(name, f"etcd-{name}.pem", f"etcd-{name}.key")
             self[name].type(prepare.replace("orch-1", name), ARRIVED)
@@ -45,23 +45,23 @@ class ByHand(Installation):
             self[name].write("/etc/default/etcd", "\n".join(lines) + "\n")
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda name: self[name].type(restart), ORCHESTRATORS))
-        self["orch-1"].write("/root/etcd-root.yaml", blocks("by-hand", 2, "yaml")[0])
+        self["orch-1"].write("/root/etcd-root.yaml", blocks("etcd", "yaml")[0])
         assert "access control: on" in self["orch-1"].type(bootstrap)
 
     def _orchestrator(self, name: str) -> None:
-        prepare, start = blocks("by-hand", 3, "sh")
+        prepare, start = blocks("Orchestrators", "sh")
         self.bring(name, f"bgplb-orchestrator-{name}.pem", f"bgplb-orchestrator-{name}.key")
         self[name].type(prepare.replace("orch-1", name), ARRIVED)
-        self[name].write("/etc/bgplb/orchestrator.yaml", blocks("by-hand", 3, "yaml")[0].replace("orch-1", name))
-        self[name].write("/etc/bgplb/manifests/web.yaml", blocks("running", 2, "yaml")[1])
+        self[name].write("/etc/bgplb/orchestrator.yaml", blocks("Orchestrators", "yaml")[0].replace("orch-1", name))
+        self[name].write("/etc/bgplb/manifests/web.yaml", blocks("2. Describe the site", "yaml")[1])
         self[name].type(start)
 
     def _keys(self, name: str, user: str) -> None:
         self.bring(name, f"{user}.pem", f"{user}.key")
-        self[name].type(blocks("by-hand", 1, "sh")[2].replace("bgplb-edge-edge-1", user), ARRIVED)
+        self[name].type(blocks("Certificates", "sh")[2].replace("bgplb-edge-edge-1", user), ARRIVED)
 
     def _gateway(self, name: str, number: int) -> None:
         self._keys(name, f"bgplb-node-{name}")
-        config = blocks("by-hand", 5, "yaml")[0].replace("gw-a", name).replace("10.10.0.11", f"10.10.0.1{number}")
+        config = blocks("Gateways", "yaml")[0].replace("gw-a", name).replace("10.10.0.11", f"10.10.0.1{number}")
         self[name].write("/etc/bgplb/node-agent.yaml", config.replace("10.10.0.21", f"10.10.0.1{3 - number}"))
-        self[name].type(blocks("by-hand", 5, "sh")[0])
+        self[name].type(blocks("Gateways", "sh")[0])

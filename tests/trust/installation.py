@@ -1,9 +1,8 @@
-"""docs/running.md, typed into six machines that have a bare Debian: each step takes its text from the page."""
+"""docs/install.md, typed into six machines that have a bare Debian: each step takes its text from the page."""
 
 import array
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -16,7 +15,7 @@ from typing import Any
 from bgplb_lab.control import wait_for
 from bgplb_lab.errors import TimedOut
 
-from tests.docs.pages import REPOSITORY, Page, pages
+from tests.docs.pages import REPOSITORY, read_page
 from tests.packages.built import debian, packages
 from tests.trust.small_internet import SmallInternet
 from tests.trust.systemd_machine import SystemdMachine
@@ -27,12 +26,9 @@ SERVICE, PORT = "192.0.2.10", "7"
 LAB = REPOSITORY / "deploy" / "lab"
 
 
-def blocks(page: str, number: int, language: str) -> list[str]:
-    """The blocks of one numbered section of a page."""
-    (found,) = (each for each in pages() if each.name == f"docs/{page}.md")
-    sections = re.split(r"^## ", found.text, flags=re.MULTILINE)
-    (section,) = (each for each in sections if each.startswith(f"{number}. "))
-    return Page("", section).blocks(language)
+def blocks(section: str, language: str) -> list[str]:
+    """The code blocks of one section of the installation guide."""
+    return read_page("docs/install.md").section(section).blocks(language)
 
 
 class Installation:
@@ -44,8 +40,6 @@ class Installation:
         self.machines: dict[str, SystemdMachine] = {}
         self.typed: list[str] = []
         """Each command of the page, with its machine."""
-        self.verified = ""
-        """The report of its failover."""
         try:
             for name in (*ORCHESTRATORS, EDGE, *GATEWAYS):
                 self.machines[name] = SystemdMachine(folder, name, debian())
@@ -63,17 +57,20 @@ class Installation:
         self.net.close()
 
     def install(self) -> None:
-        """Type the page, up to the failover that it has seen."""
+        """Follow the page until the pool is served."""
         self.programs()
         self._describe()
         for name in self.machines:  # in the order that the page says
-            (join, _) = blocks("running", 3, "sh")
+            (join, _) = blocks("3. Join each host", "sh")
             self[name].write(f"{ARRIVED}/{name}.yaml", self["orch-1"].read(f"/root/machines/{name}.yaml"), 0o600)
             self.type(name, join.replace("orch-1", name), ARRIVED)
         self.serve()
-        assert "OK: 1 of 1 pools served" in self.type("orch-1", blocks("running", 3, "sh")[1])
-        (failover,) = blocks("running", 4, "sh")
-        self.verified = self.type("orch-1", failover.replace("\n", " --yes\n"))
+        assert "OK: 1 of 1 pools served" in self.type("orch-1", blocks("3. Join each host", "sh")[1])
+
+    def verify(self) -> str:
+        """Run the page's failover check, and return its report."""
+        (failover,) = blocks("4. Test a failover", "sh")
+        return self.type("orch-1", failover.replace("\n", " --yes\n"))
 
     def type(self, name: str, script: str, folder: str = "/root") -> str:
         """Type lines of the page at a machine, and count them."""
@@ -82,7 +79,7 @@ class Installation:
 
     def programs(self) -> None:
         """Install the packages, on all machines at a time."""
-        deciding, edge, gateway = blocks("running", 1, "sh")
+        deciding, edge, gateway = blocks("1. Install the packages", "sh")
         files = packages()
 
         def install(name: str) -> None:
@@ -96,18 +93,26 @@ class Installation:
         """Start what the page leaves to its reader: a service behind each gateway."""
         for name in GATEWAYS:
             for how, port in (("udp", PORT), ("tcp", "443")):
-                self[name].start("/usr/lib/bgplb/bin/python3", "-I", "-m", "bgplb_lab.echo", how, port, SERVICE)
+                self[name].start("/usr/lib/bgplb/bin/python3", "-I", "-m", "bgplb_lab.guest.echo", how, port, SERVICE)
 
     def _describe(self) -> None:
         """Write the two files of the page, and let it make the machines'."""
-        site, manifests = blocks("running", 2, "yaml")
+        site, self._manifests = blocks("2. Describe the site", "yaml")
         # Nobody else is on this LAN: each gateway looks for the other one.
         for number in (1, 2):
             own = f"address: 10.10.0.1{number}, targets: "
             site = site.replace(f"{own}[10.10.0.21]", f"{own}[10.10.0.1{3 - number}]")
         self["orch-1"].write("/root/site.yaml", site)
-        self["orch-1"].write("/root/manifests/web.yaml", manifests)
-        self.type("orch-1", blocks("running", 2, "sh")[0])
+        self["orch-1"].write("/root/manifests/web.yaml", self._manifests)
+        self.type("orch-1", blocks("2. Describe the site", "sh")[0])
+
+    def change_pool(self, fields: str) -> None:
+        """Roll out the page's manifests with these lines added to the pool's spec."""
+        self["orch-1"].write("/root/manifests/web.yaml", self._manifests + fields)
+        self["orch-1"].type("bgplb site apply site.yaml")
+        for name in ORCHESTRATORS:
+            self[name].write(f"{ARRIVED}/{name}.yaml", self["orch-1"].read(f"/root/machines/{name}.yaml"), 0o600)
+            self[name].run("bgplb", "site", "join", f"{ARRIVED}/{name}.yaml")
 
     def unplug(self, gateway: str) -> None:
         """Pull its cable to the world."""
@@ -163,7 +168,7 @@ class Probes:
         self.out = installation.folder / f"probes-{time.monotonic_ns()}"
         words = (PORT, "5000", "0", str(self.out), SERVICE)
         enter = ["nsenter", f"--target={installation.net.provider.pid}", "--net", "--"]
-        self.process = subprocess.Popen([*enter, sys.executable, "-I", "-S", str(LAB / "prober.py"), *words])
+        self.process = subprocess.Popen([*enter, sys.executable, "-I", "-S", str(LAB / "guest/prober.py"), *words])
         end = time.monotonic() + 10
         while not Path(f"{self.out}.start").exists():
             assert time.monotonic() < end, "waited 10 s for the prober"

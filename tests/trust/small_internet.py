@@ -23,9 +23,9 @@ class Holder:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.process = subprocess.Popen(["unshare", "--net", "sleep", "900"])
+        self.process = subprocess.Popen(["unshare", "--net", "cat"], stdin=subprocess.PIPE)
         ours, end = Path("/proc/self/ns/net").readlink(), time.monotonic() + 10
-        while Path(f"/proc/{self.process.pid}/comm").read_text().strip() != "sleep" or (
+        while Path(f"/proc/{self.process.pid}/comm").read_text().strip() != "cat" or (
             Path(f"/proc/{self.process.pid}/ns/net").readlink() == ours
         ):
             assert time.monotonic() < end, "waited 10 s for a network namespace"
@@ -40,11 +40,23 @@ class Holder:
 
     def close(self) -> None:
         self.process.kill()
-        self.process.wait(10)
+        self.process.communicate(timeout=10)
+
+
+def wire(one: Holder | SystemdMachine, end: str, other: Holder | SystemdMachine, far_end: str) -> None:
+    """A cable with both ends up."""
+    pair = ("peer", "name", far_end, "netns", str(other.pid))
+    subprocess.run(
+        ["nsenter", f"--target={one.pid}", "--net", "ip", "link", "add", end, "type", "veth", *pair], check=True
+    )
+    for machine, device in ((one, end), (other, far_end)):
+        machine.run("ip", "link", "set", device, "up")
 
 
 class SmallInternet:
     """The provider reaches everybody; a gateway reaches the world through its NAT box only."""
+
+    wire = staticmethod(wire)
 
     def __init__(self) -> None:
         self.provider = Holder("provider")
@@ -61,26 +73,17 @@ class SmallInternet:
         for holder in (self.provider, *self.nats.values()):
             holder.close()
 
-    def wire(self, one: Holder | SystemdMachine, end: str, other: Holder | SystemdMachine, far_end: str) -> None:
-        """A cable with both ends up."""
-        pair = ("peer", "name", far_end, "netns", str(other.pid))
-        subprocess.run(
-            ["nsenter", f"--target={one.pid}", "--net", "ip", "link", "add", end, "type", "veth", *pair], check=True
-        )
-        for machine, device in ((one, end), (other, far_end)):
-            machine.run("ip", "link", "set", device, "up")
-
     def connect(self, machine: SystemdMachine) -> None:
         """Give a machine the interfaces that the page says it has."""
         name, kind = machine.name, machine.name.partition("-")[0]
         machine.run("ip", "link", "set", "lo", "up")
         if kind == "orch":
-            self.wire(machine, "eth0", self.provider, name)
+            wire(machine, "eth0", self.provider, name)
             self.provider.run("ip", "link", "set", name, "master", "mgmt")
             machine.run("ip", "address", "add", f"10.99.0.1{name[-1]}/24", "dev", "eth0")
             machine.run("ip", "route", "add", "default", "via", "10.99.0.1")
         elif kind == "edge":
-            self.wire(machine, "eth0", self.provider, name)
+            wire(machine, "eth0", self.provider, name)
             self.provider.run("ip", "address", "add", f"{CLIENT}/30", "dev", name)
             self.provider.run("ip", "route", "add", "192.0.2.0/24", "via", "203.0.113.1")
             machine.run("ip", "address", "add", "203.0.113.1/30", "dev", "eth0")
@@ -91,7 +94,7 @@ class SmallInternet:
 
     def _behind_nat(self, gateway: SystemdMachine, number: int) -> None:
         nat = self.nats[gateway.name]
-        self.wire(nat, "out", self.provider, f"nat{number}")
+        wire(nat, "out", self.provider, f"nat{number}")
         self.provider.run("ip", "address", "add", f"100.64.{number}.1/24", "dev", f"nat{number}")
         nat.run("ip", "address", "add", f"100.64.{number}.2/24", "dev", "out")
         nat.run("ip", "route", "add", "default", "via", f"100.64.{number}.1")
@@ -101,11 +104,11 @@ class SmallInternet:
             "-",
             stdin='table ip n { chain c { type nat hook postrouting priority 100;\noifname "out" masquerade\n}\n}\n',
         )
-        self.wire(gateway, "eth0", nat, "in")
+        wire(gateway, "eth0", nat, "in")
         nat.run("ip", "address", "add", f"10.0.{number}.1/24", "dev", "in")
         gateway.run("ip", "address", "add", f"10.0.{number}.10/24", "dev", "eth0")
         gateway.run("ip", "route", "add", "default", "via", f"10.0.{number}.1")
-        self.wire(gateway, "lan0", self.provider, f"lan{number}")
+        wire(gateway, "lan0", self.provider, f"lan{number}")
         self.provider.run("ip", "link", "set", f"lan{number}", "master", "lan")
         gateway.run("ip", "address", "add", f"10.10.0.1{number}/24", "dev", "lan0")
         gateway.run("ip", "address", "add", "192.0.2.10/32", "dev", "lo")

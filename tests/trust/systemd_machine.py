@@ -62,7 +62,7 @@ class SystemdMachine:
         else:
             files["/usr/local/bin/bgplb"] = PROGRAM
             files["/etc/systemd/system.conf"] = f"[Manager]\nDefaultEnvironment=LD_LIBRARY_PATH={LIBRARIES}\n"
-        spec = folder / f"{name}.json"
+        self._spec = folder / f"{name}.json"
         binds = [(sys.base_prefix, "/opt/python"), (str(REPOSITORY), "/opt/bgplb"), (str(PACKAGES), "/opt/packages")]
         document = {
             "root": str(root),
@@ -71,12 +71,21 @@ class SystemdMachine:
             "files": files,
             "modes": {"/usr/local/bin/bgplb": "755"},
         }
-        spec.write_text(json.dumps(document))
-        self.group.mkdir()
+        self._spec.write_text(json.dumps(document))
         self.log = folder / f"{name}.log"
-        with self.log.open("wb") as log:
+        # The disk is a tmpfs in a mount namespace that lasts through reboots, until this process's input closes.
+        hold = ["unshare", "--mount", "sh", "-ec", 'mount -t tmpfs -o mode=755 disk "$0"; echo; exec cat', str(root)]
+        self._disk = subprocess.Popen(hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert self._disk.stdout.readline(), "cannot mount a tmpfs"
+        self.power_on()
+
+    def power_on(self) -> None:
+        """Boot to basic.target, with an empty network. A Debian host keeps its files from before `power_off`."""
+        self.group.mkdir()
+        on_disk = ["nsenter", f"--target={self._disk.pid}", "--mount"]
+        with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                ["unshare", *NAMESPACES, sys.executable, "-I", "-S", BOOT, str(spec)],
+                [*on_disk, "unshare", *NAMESPACES, sys.executable, "-I", "-S", BOOT, str(self._spec)],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=self._join,
             )  # fmt: skip
         try:
@@ -159,9 +168,18 @@ class SystemdMachine:
         return int(self.property(unit, "MainPID"))
 
     def close(self) -> None:
+        """Power off and discard the disk."""
+        self.power_off()
+        if self._disk.returncode is None:
+            self._disk.communicate(timeout=10)
+
+    def power_off(self) -> None:
         """Kill the first process, and with it all others."""
+        if not self.group.exists():
+            return
         self.process.kill() if self.pid == 0 else os.kill(self.pid, signal.SIGKILL)
         self.process.wait(10)
+        self.pid = 0
         folders = [path for path in self.group.rglob("*") if path.is_dir()]
         for folder in [*sorted(folders, key=lambda path: -len(path.parts)), self.group]:
             self._remove(folder)

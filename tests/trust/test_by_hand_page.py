@@ -1,4 +1,4 @@
-"""docs/by-hand.md on machines with systemd: file by file, it leads to the same installation."""
+"""The manual setup of docs/install.md on machines with systemd leads to the same installation."""
 
 import pytest
 

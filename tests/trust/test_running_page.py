@@ -1,25 +1,33 @@
-"""docs/running.md on machines with systemd: what it promises of the installation, and of each unit, comes true."""
+"""docs/install.md on machines with systemd: what it promises of the installation, and of each unit, comes true."""
 
+import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from orchestrator.cli.environment import Exit
-from tests.docs.pages import pages
+from tests.docs.pages import read_page
+from tests.lab import flows
 from tests.trust.installation import ARRIVED, EDGE, GATEWAYS, ORCHESTRATORS, Installation, Probes
+from tests.trust.small_internet import Holder
 from tests.wiring.box import need
 
-pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = {"orch-1": ["orchestrator"], EDGE: ["bird", "edge-agent"], "gw-a": ["bird", "node-agent"]}
 MOST_COMMANDS = 15
 """Of the page, on all machines together, from the first package to the failover."""
 AFTERWARDS_S = 2.0
 """Packets are counted for so long after all is said to be well."""
+SESSION_ADDRESS, PROXIED, BACKEND, BACKEND_PORT = "10.10.0.200", "192.0.2.20", "10.10.0.21", 9000
+SERVICE_NFT = f"""table ip service {{
+  chain in {{ type nat hook prerouting priority -100; ip daddr {PROXIED} dnat to {BACKEND}; }}
+  chain out {{ type nat hook postrouting priority 100; ip daddr {BACKEND} masquerade; }}
+}}"""
 
 
 @pytest.fixture(scope="module")
@@ -41,9 +49,11 @@ def owner(installed: Installation) -> str:
     return str(installed.pool()["owner"])
 
 
+@pytest.mark.chaos
 def test_a_verified_failover_takes_fifteen_commands(installed: Installation) -> None:
-    assert "PASSED" in installed.verified
-    assert "unplanned" in installed.verified
+    report = installed.verify()
+    assert "PASSED" in report
+    assert "unplanned" in report
     assert len(installed.typed) <= MOST_COMMANDS, "\n".join(installed.typed)
 
 
@@ -63,6 +73,7 @@ def no_packet_lost(installed: Installation) -> Iterator[None]:
     assert lost == 0, f"{lost} of {sent} lost"
 
 
+@pytest.mark.chaos
 def test_every_service_runs_under_its_unit(installed: Installation, owner: str) -> None:
     for name, units in UNITS.items():
         for unit in units:
@@ -75,6 +86,7 @@ def test_every_service_runs_under_its_unit(installed: Installation, owner: str) 
         assert '"level": "error"' not in text
 
 
+@pytest.mark.chaos
 def test_a_machine_that_joins_again_goes_on(installed: Installation, owner: str) -> None:
     node = installed[owner]
     process = node.main_pid("bgplb-node-agent")
@@ -84,6 +96,7 @@ def test_a_machine_that_joins_again_goes_on(installed: Installation, owner: str)
     assert node.main_pid("bgplb-node-agent") == process
 
 
+@pytest.mark.chaos
 def test_a_machine_refuses_the_file_of_another(installed: Installation, owner: str) -> None:
     machines = {name: installed["orch-1"].read(f"/root/machines/{name}.yaml") for name in (EDGE, other(owner))}
     node, before = installed[owner], installed[owner].run("ls", "-l", "/etc/bgplb")
@@ -95,6 +108,7 @@ def test_a_machine_refuses_the_file_of_another(installed: Installation, owner: s
     assert node.run("ls", "-l", "/etc/bgplb") == before
 
 
+@pytest.mark.chaos
 def test_a_drain_loses_nothing(installed: Installation, owner: str) -> None:
     with no_packet_lost(installed):
         installed["orch-1"].run("bgplb", "gateway", "drain", owner, "--reason", "first test")
@@ -102,6 +116,7 @@ def test_a_drain_loses_nothing(installed: Installation, owner: str) -> None:
     installed["orch-1"].run("bgplb", "gateway", "undrain", owner, "--reason", "done")
 
 
+@pytest.mark.chaos
 def test_a_plug_that_is_pulled_moves_the_pool_and_its_return_moves_nothing(installed: Installation, owner: str) -> None:
     epoch = installed.pool()["epoch"]
     installed.unplug(owner)
@@ -114,6 +129,7 @@ def test_a_plug_that_is_pulled_moves_the_pool_and_its_return_moves_nothing(insta
     installed.wait(lambda: installed.settled(other(owner)), "the return")
 
 
+@pytest.mark.chaos
 def test_a_plug_that_is_pulled_while_nobody_decides(installed: Installation, owner: str) -> None:
     for name in ORCHESTRATORS:
         installed[name].run("systemctl", "stop", "bgplb-orchestrator")
@@ -132,6 +148,7 @@ def test_a_plug_that_is_pulled_while_nobody_decides(installed: Installation, own
 @pytest.mark.parametrize(
     "how", [("restart",), ("kill", "--kill-whom=main", "--signal=KILL")], ids=["restarted", "killed"]
 )
+@pytest.mark.chaos
 def test_an_edge_agent_that_ends_leaves_everything_in_place(
     installed: Installation, owner: str, how: tuple[str, ...]
 ) -> None:
@@ -146,6 +163,7 @@ def test_an_edge_agent_that_ends_leaves_everything_in_place(
     assert len(tunnels) == len(GATEWAYS)
 
 
+@pytest.mark.chaos
 def test_a_node_agent_that_is_stopped_hands_over_first(installed: Installation, owner: str) -> None:
     with no_packet_lost(installed):
         installed[owner].run("systemctl", "stop", "bgplb-node-agent")
@@ -155,6 +173,7 @@ def test_a_node_agent_that_is_stopped_hands_over_first(installed: Installation, 
     installed.wait(lambda: installed.settled(other(owner)), "the return")
 
 
+@pytest.mark.chaos
 def test_a_node_agent_that_is_killed_costs_nothing(installed: Installation, owner: str) -> None:
     node = installed[owner]
     before = node.main_pid("bgplb-node-agent")
@@ -164,6 +183,7 @@ def test_a_node_agent_that_is_killed_costs_nothing(installed: Installation, owne
         installed.wait(lambda: installed.settled(owner), "everything as it was")
 
 
+@pytest.mark.chaos
 def test_an_orchestrator_that_is_stopped_hands_over(installed: Installation, owner: str) -> None:
     first = installed.leader()
     assert first is not None
@@ -176,8 +196,9 @@ def test_an_orchestrator_that_is_stopped_hands_over(installed: Installation, own
     installed[first].run("systemctl", "start", "bgplb-orchestrator")
 
 
+@pytest.mark.chaos
 def test_etcd_is_put_back_as_its_page_says(installed: Installation, owner: str) -> None:
-    (page,) = (each for each in pages() if each.name == "docs/backup.md")
+    page = read_page("docs/operations.md").section("Backup and restore")
     client, save, stop, restore, accept = page.blocks("sh")
     first = installed["orch-1"]
     for name in ORCHESTRATORS:
@@ -192,7 +213,7 @@ def test_etcd_is_put_back_as_its_page_says(installed: Installation, owner: str) 
             installed[name].type(stop)
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda name: installed[name].type(restored_on(name, restore)), ORCHESTRATORS))
-        installed.wait(lambda: "does not obey" in first.ask("bgplb", "status").stdout, "the refusal", 60)
+        installed.wait(lambda: "rejects this store" in first.ask("bgplb", "status").stdout, "the refusal", 60)
         first.type(accept)
         installed.wait(lambda: installed.settled(other(owner)), "the pool where it was when etcd was lost", 60)
 
@@ -209,6 +230,44 @@ def restored_on(name: str, restore: str) -> str:
     return restore
 
 
+@pytest.fixture(scope="module")
+def backend(installed: Installation) -> Iterator[None]:
+    """A server on the gateways' LAN, behind DNAT."""
+    with closing(Holder("backend")) as host:
+        installed.net.wire(host, "lan0", installed.net.provider, "backend")
+        installed.net.provider.run("ip", "link", "set", "backend", "master", "lan")
+        host.run("ip", "address", "add", f"{BACKEND}/24", "dev", "lan0")
+        for gateway in GATEWAYS:
+            installed[gateway].run("nft", SERVICE_NFT)
+        serve = flows.command("serve", BACKEND_PORT, BACKEND)
+        with subprocess.Popen(["nsenter", f"--target={host.pid}", "--net", *serve]) as server:
+            yield
+            server.kill()
+
+
+@pytest.mark.usefixtures("backend", "owner")
+def test_connections_survive_a_failover_under_the_units(installed: Installation) -> None:
+    def holders() -> list[str]:
+        return [name for name in GATEWAYS if SESSION_ADDRESS in installed[name].run("ip", "address")]
+
+    def checked() -> bool:
+        return all('"result": "passing"' in installed[name].journal("bgplb-node-agent") for name in GATEWAYS)
+
+    def ok() -> bool:
+        return installed["orch-1"].ask("bgplb", "status").stdout.startswith("OK")
+
+    check = f"{{address: {PROXIED}, port: {BACKEND_PORT}, intervalSeconds: 1}}"
+    installed.change_pool(f"  sessionAddresses: [{SESSION_ADDRESS}]\n  healthCheck: {check}\n")
+    installed.wait(lambda: holders() and checked() and ok(), "the session address and passing health checks", 60)
+    with flows.opened(installed.net.provider.pid, 20, [BACKEND_PORT], [PROXIED]) as survivors:
+        (first,) = holders()
+        installed.unplug(first)
+        assert survivors() == {BACKEND_PORT: (20, 20)}
+        assert holders() == [other(first)]
+    installed.plug_in(first)
+
+
+@pytest.mark.chaos
 def test_a_machine_whose_package_is_removed_has_nothing_left(installed: Installation, owner: str) -> None:
     """The last test. The package does what the page tells for the end, and says nothing of a failure."""
     with no_packet_lost(installed):

@@ -31,13 +31,18 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "config check": tuple(f"{role} {{{role}}}" for role in DAEMONS),
     "config example": (*DAEMONS, "cli"),
     "doctor": ("", "-o json", "--all --bundle {bundle}"),
+    "egress forget": ("node-1 {why} {cli}",),
     "egress reassign": ("team/web --to egress-1 {why} {cli}",),
     "egress status": ("{cli}", "-o json {cli}"),
     "etcd bootstrap-auth": ("--edge edge-3 {cli}", "--edge edge-3 {root}"),
+    "etcd prepare": ("",),
     "fsm dump": tuple(f"-o {form} --history 5 {{cli}}" for form in ("table", "yaml", "json", "mermaid", "dot")),
     "fsm table": ("",),
     "gateway drain": ("gw-a --no-wait {why} {cli}",),
     "gateway undrain": ("gw-a {why} {cli}",),
+    "expose add": ("443/tcp --to 192.168.1.20 --dry-run --manifests {manifests} {cli}",),
+    "expose list": ("--manifests {manifests} {cli}",),
+    "expose remove": ("443/tcp --manifests {manifests} {cli}",),
     "history": ("{cli}", "-o json {cli}"),
     "history check": ("--live {cli}",),
     "history explain": ("{cli}",),
@@ -67,6 +72,18 @@ manifests: ../manifests
 """None of our machines has such an address: who joins is refused, after his file was read."""
 ENROLMENT = ("etcd enroller", "node-agent enrol")
 """They need a cluster, and are looked behind in `tests/kubernetes/test_enrolment.py`."""
+HOST_SETUP = (
+    "init",
+    "join",
+    "renew",
+    "reset",
+    "gateway remove",
+    "site serve",
+    "token create",
+    "token list",
+    "token revoke",
+)
+"""They change their host, so `test_init_join.py` runs them under systemd and searches their output."""
 WRONG_USAGE = 2
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 
@@ -214,7 +231,7 @@ import asyncio, sys
 from pathlib import Path
 from orchestrator.config.cli import CliConfig
 from orchestrator.config.files import load
-from orchestrator.store.opening import open_store
+from orchestrator.store.connect import open_store
 from orchestrator.daemon.clock import BootClock
 async def main():
     store = open_store(load(Path(sys.argv[1]), CliConfig).etcd, BootClock())
@@ -353,7 +370,7 @@ def test_no_secret_comes_out(scene: Scene) -> None:
 
 def test_every_command_is_looked_behind() -> None:
     """A new one has to be put into COMMANDS; the lab's own are looked behind in `tests/lab/test_lab_secrets.py`."""
-    assert {*COMMANDS, *ENROLMENT, *DAEMONS, *(f"{role} cleanup" for role in AGENTS)} == OTHERS
+    assert {*COMMANDS, *ENROLMENT, *HOST_SETUP, *DAEMONS, *(f"{role} cleanup" for role in AGENTS)} == OTHERS
 
 
 @pytest.mark.chaos

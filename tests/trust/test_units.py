@@ -24,11 +24,11 @@ def setting(text: str, name: str) -> list[str]:
     return re.findall(rf"^{name}=(.*)$", text, re.M)
 
 
-@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
+@pytest.mark.parametrize("unit", sorted(FOLDER.glob("bgplb-*")), ids=lambda unit: unit.name)
 def test_systemd_accepts_it(unit: Path, tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("needs systemd-analyze")
-    for each in UNITS:  # the programs may not be installed here: what is checked is everything else
+    for each in FOLDER.glob("bgplb-*"):  # the programs may not be installed here
         text = re.sub(r"^ExecStart=\S+", "ExecStart=/bin/true", each.read_text(), flags=re.M)
         (tmp_path / each.name).write_text(text)
     done = subprocess.run(
@@ -51,6 +51,9 @@ def test_it_leaves_the_daemon_what_it_needs_and_no_more(role: str, privileges: P
 def test_it_comes_back_at_once_and_dumps_nothing(unit: Path) -> None:
     text = unit.read_text()
     wanted = {"Restart": "always", "RestartSec": "1", "LimitCORE": "0", "UMask": "0077", "NoNewPrivileges": "yes"}
+    if unit.stem in ("bgplb-join", "bgplb-renew"):  # started on demand
+        wanted = {**wanted, "Restart": "on-failure", "CapabilityBoundingSet": "", "ProtectSystem": "strict"}
+        del wanted["RestartSec"]
     assert {name: setting(text, name) for name in wanted} == {name: [value] for name, value in wanted.items()}
 
 

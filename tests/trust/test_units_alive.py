@@ -1,5 +1,6 @@
 """The units of deploy/systemd, hardening and all, started by a real systemd: an edge with everything, and a gateway."""
 
+import json
 import re
 import subprocess
 from collections.abc import Iterator
@@ -107,6 +108,25 @@ def test_under_their_units_the_daemons_bring_a_pool_up(edge_and_gateway: tuple[S
     assert "bgplb-probe" in gateway.run("ip", "netns")
     owner = edge.run("stat", "-c", "%U", "/var/lib/bgplb", "/run/bgplb", "/run/bgplb-orchestrator").split()
     assert owner == ["root", "root", "bgplb"]
+
+
+def test_doctor_names_a_closed_forward_chain_and_its_rule_ends_the_outage(edge_and_gateway) -> None:
+    edge = edge_and_gateway[0]
+
+    def cures(machine):
+        findings = json.loads(machine.ask("bgplb", "doctor", "-o", "json").stdout)["findings"]
+        return [one["cure"] for one in findings if "chain f in table inet host" in one["text"]]
+
+    def outage():
+        return edge.ask("bgplb", "status").stdout.startswith("OUTAGE")
+
+    for machine in edge_and_gateway:
+        edge.wait(lambda: healthy(edge) and not outage(), "a served pool", 60)
+        machine.run("nft", "table inet host { chain f { type filter hook forward priority 0; policy drop; }; }")
+        machine.wait(lambda m=machine: cures(m), "the doctor's finding")
+        edge.wait(outage, "the outage in status")
+        machine.type(cures(machine)[0])
+        machine.wait(lambda m=machine: not cures(m) and not outage(), "the end of the fault", 60)
 
 
 def test_all_killed_are_started_again_and_take_nothing_with_them(

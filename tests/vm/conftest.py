@@ -39,6 +39,12 @@ def read(record: Path) -> list[Case]:
     return found
 
 
+def assert_passed(job: str, cases: list[Case]) -> None:
+    """A skip counts as a failure: the guest kernel exists to run what the host skips."""
+    assert {case.name: f"{case.how}: {case.why}" for case in cases if case.how != "passed"} == {}
+    assert len(cases) >= inside.LEAST[job], f"{len(cases)} tests ran: {[case.name for case in cases]}"
+
+
 @pytest.fixture(scope="session")
 def jobs(request: pytest.FixtureRequest) -> list[str]:
     """The jobs that the selected tests ask for, so that one alone takes the time of one."""

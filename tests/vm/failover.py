@@ -1,4 +1,4 @@
-"""A whole lab on a kernel that has WireGuard: every agent takes it by itself, and the pool fails over. For the VM only.
+"""A whole lab on a kernel that has WireGuard: every agent takes it by itself, and the pool fails over. For guests only.
 
 Under emulation all is late by a factor that nobody knows: BFD and leases get time, and times are told but not judged.
 """
@@ -13,12 +13,13 @@ from typing import Any
 
 import pytest
 import yaml
-from bgplb_lab import control, faults, observe, probes, standard
+from bgplb_lab import control, minimal, observe, standard
 from bgplb_lab.checks import PLANNED, UNPLANNED
-from bgplb_lab.fault_services import processes_in
+from bgplb_lab.demo import EDGE, other_than
+from bgplb_lab.faults import catalog as faults
+from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
-from bgplb_lab.scenario import EDGE, other_than
 from bgplb_lab.standard import Options
 from bgplb_lab.topology import Profile, Topology
 
@@ -32,8 +33,8 @@ LEASE = {"ttl_ms": 30_000, "renew_every_ms": 5_000, "heartbeat_every_ms": 1_000,
 
 
 def slow() -> Topology:
-    """The lab with the profile `wan` (BFD 3 x 300 ms) and long leases."""
-    found = standard.topology(Options(profile=Profile.WAN))
+    """The lab with one orchestrator, the profile `wan` (BFD 3 x 300 ms) and long leases."""
+    found = minimal.alone(standard.topology(Options(profile=Profile.WAN)))
     machines = {name: replace(machine, files=patient(machine.files)) for name, machine in found.machines.items()}
     return replace(found, machines=machines)
 
@@ -66,9 +67,10 @@ def keep_logs(lab: Lab) -> None:
 
 
 @pytest.fixture
-def before(lab: Lab) -> dict[str, Any]:
+def before(lab: Lab) -> Iterator[dict[str, Any]]:
     """The pool settled somewhere, with a ready standby."""
-    return observe.wait_settled(lab, PATIENCE_S)
+    yield observe.wait_settled(lab, PATIENCE_S)
+    faults.heal_all(lab, print)
 
 
 def tunnels(lab: Lab, machine: str) -> list[dict[str, Any]]:
@@ -99,12 +101,11 @@ def test_every_agent_takes_the_kernels_wireguard(lab: Lab, before: dict[str, Any
 
 
 def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(
-    lab: Lab, before: dict[str, Any], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    lab: Lab, before: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(probes, "INTERVAL_US", PROBE_EVERY_US)
     owner, target = before["owner"], other_than(lab, before["owner"])
-    probed = f"{probe_address(lab, owner)}/32"
-    prober, watch = Prober(lab), RouteWatch(lab, EDGE)
+    probed = lab.topology.probed[owner]
+    prober, watch = Prober(lab, interval_us=PROBE_EVERY_US), RouteWatch(lab, EDGE)
     prober.wait_until(100)
     cut_ns = faults.strike(lab, "power-cut", owner)
     moved(lab, before, target, UNPLANNED)
@@ -125,21 +126,19 @@ def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(
     assert observe.left_on(lab, owner, target) == ()
 
 
-def probe_address(lab: Lab, gateway: str) -> str:
-    """The address that the edge's probes of this gateway go to: a host route into its tunnel."""
-    device = next(link["ifname"] for link in tunnels(lab, EDGE) if link["ifalias"] == f"bgplb:{gateway}")
-    routes = json.loads(lab.inside(EDGE, "ip", "-4", "-j", "route", "show", "dev", device, "proto", "77"))
-    return next(str(route["dst"]) for route in routes if "/" not in route["dst"])
-
-
-def test_a_tunnel_that_is_taken_away_moves_the_pool_and_is_made_again(lab: Lab, before: dict[str, Any]) -> None:
-    owner, target = before["owner"], other_than(lab, before["owner"])
+def test_a_deleted_tunnel_is_made_again_and_clients_are_served(lab: Lab, before: dict[str, Any]) -> None:
+    owner = before["owner"]
     index = tunnels(lab, owner)[0]["ifindex"]
+    prober = Prober(lab, interval_us=PROBE_EVERY_US)
     faults.strike(lab, "wireguard-down", owner)
-    # The agent makes it again in a fraction of a second. Whether a probe in between counts as failing is a matter of
-    # its interval: a session that fell while probes pass is a flap, and the way out of it is a planned move.
-    moved(lab, before, target, UNPLANNED, PLANNED)
-    observe.wait_settled(lab, PATIENCE_S, target)
-    (again,) = tunnels(lab, owner)
-    assert again["ifindex"] != index
-    assert observe.left_on(lab, owner, target) == ()
+    control.wait_for(
+        "a new tunnel", lambda: [t for t in tunnels(lab, owner) if t["ifindex"] != index] or None, PATIENCE_S
+    )
+    prober.wait_until(prober.due_now() + 250)
+    assert None not in prober.stop().arrived_ns[-50:]
+    # The agent races the failure detection: the pool stays if the tunnel is back first, and otherwise moves once.
+    after = observe.wait_settled(lab, PATIENCE_S)
+    states = observe.states_since(after, observe.last_seq(before))
+    print(f"states since the deletion: {states}")
+    assert states in ((), UNPLANNED, PLANNED)
+    assert observe.steering(lab).routes == (after["owner"],)

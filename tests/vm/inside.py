@@ -1,4 +1,4 @@
-"""What runs in the virtual machine: each job is a run of pytest whose record the outer test reads.
+"""What runs in a guest kernel: each job is a run of pytest whose record the outer test reads.
 
 python -m tests.vm.inside JOB...
 """
@@ -10,11 +10,20 @@ from pathlib import Path
 RESULTS = Path(__file__).parents[2] / "build" / "vm"
 """The one folder that outlives the virtual machine."""
 JOBS: dict[str, tuple[str, ...]] = {
-    "wireguard": ("tests/contract/kernel/test_wireguard.py", "tests/wiring/test_backend.py"),
+    "wireguard": (
+        "tests/contract/kernel/test_wireguard.py",
+        "tests/contract/kernel/test_endpoint_names.py",
+        "tests/wiring/test_backend.py",
+        # wireguard-go is tested on the host. It cannot run on virtual time (see deploy/lab/usermode.sh).
+        *("-k", "not userspace and not fake and not program and not a_start_that_died and not wireguard_go"),
+    ),
+    "both-backends": ("tests/wiring/test_backend.py",),
     "answers": ("tests/contract/kernel/test_ipvs.py",),
     "failover": ("tests/vm/failover.py",),
 }
 """Name to the tests that belong to it. `failover.py` is no name that pytest finds by itself: it is for in here only."""
+LEAST = {"wireguard": 17, "both-backends": 4, "answers": 4, "failover": 3}
+"""How many tests each job has at least: one that vanished must not pass for one that went well."""
 TIMEOUT_S = "600"
 """Of one test: under emulation all is some ten times slower."""
 

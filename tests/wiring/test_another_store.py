@@ -78,14 +78,14 @@ class Scene:
         """Edge and orchestrator refuse, also after a restart, and nobody moved anything."""
         self.box.wait(lambda: (self.stored(EDGE) or {}).get("refuses"), "the edge: " + self.edge.log.read_text(), 30)
         log = self.orchestrator.log
-        self.box.wait(lambda: self.orchestrator.events("the store is not obeyed"), "it refuses: " + log.read_text(), 30)
+        self.box.wait(lambda: self.orchestrator.events("store rejected"), "it refuses: " + log.read_text(), 30)
         self.shows_what_it_knew()
         self.orchestrator.process.kill()
         self.orchestrator.process.wait(10)
         self.orchestrator = self.box.bgplb("orchestrator", self.deciding)
-        self.box.wait(lambda: self.orchestrator.events("the store is not obeyed"), "the orchestrator refuses")
+        self.box.wait(lambda: self.orchestrator.events("store rejected"), "the orchestrator refuses")
         self.agent_again()
-        self.box.wait(lambda: self.edge.events("the store is not obeyed"), "the edge refuses", 20)
+        self.box.wait(lambda: self.edge.events("store rejected"), "the edge refuses", 20)
         assert self.steers()
         # A backup has the leader of its time in it, until that lease ends.
         self.box.wait(lambda: self.stored(KEYS.leader) is None, "nobody to lead")
@@ -103,7 +103,7 @@ class Scene:
         """After `store accept` there is a leader, the edge obeys, and every number is a new one."""
         done = self.box.run(*BGPLB, "store", "accept", "--edge", "edge-agent", "--config", str(self.deciding))
         assert f"edge edge-agent: highest epoch {HELD}" in done.stdout
-        assert "every daemon that is registered obeys it" in done.stdout
+        assert "all registered daemons have accepted it" in done.stdout
         self.box.wait(lambda: self.orchestrator.events("leadership began"), "a leader", 30)
         self.box.wait(lambda: self.stored(KEYS.observed_base("edge", "edge-agent")), "the edge reports", 30)
         assert self.stored(KEYS.epoch_counter) >= HELD
@@ -151,5 +151,5 @@ def test_it_is_refused_while_traffic_stays_and_accepted_by_an_order(box: Box, lo
     scene.accept()
     scene.agent_again()
     scene.box.wait(lambda: scene.edge.events("registered"), "the edge again")
-    assert not scene.edge.events("the store is not obeyed"), "and it remembers the new one"
+    assert not scene.edge.events("store rejected"), "and it remembers the new one"
     assert scene.steers()

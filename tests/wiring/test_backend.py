@@ -15,7 +15,7 @@ from dataplane.wireguard.kernel import KernelWireGuard
 from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.userspace import UserspaceWireGuard
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.wiring.act import wireguard_for
+from orchestrator.wiring.agents import wireguard_for
 
 pytestmark = pytest.mark.root
 

@@ -12,11 +12,13 @@ from tests.wiring.test_daemons import remembered
 pytestmark = [pytest.mark.root]
 
 SHARING = """
-import asyncio, pathlib
+import asyncio, pathlib, sys
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.sharing import SessionSync
-from dataplane.conntrack.order import Sharing
-sync = SessionSync(pathlib.Path("/run/bgplb/sessions"), BootClock(), "1")
+from dataplane.conntrack.control import Sharing
+from dataplane.wireguard.keys import ensure_private_key
+ensure_private_key(pathlib.Path(sys.argv[1]))
+sync = SessionSync(pathlib.Path("/run/bgplb/sessions"), BootClock(), "1", sys.argv[1])
 asyncio.run(sync.ensure(Sharing("lan0", "10.10.0.11", ("192.0.2.0/24",))))
 """
 FOREIGN_NFT = """table inet theirs {
@@ -113,9 +115,9 @@ def test_what_tenants_and_connections_had_goes_as_well(box: Box) -> None:
     network = {"vpc": "vpc-1", "name": "lan", "interface": "tenant1", "vrf": "vrf1", "table": 1001}
     config = box.config("node-agent", egress={**fabric, "locator": "2001:db8:500a::/48", "tenants": [network]})
     box.run("ip", "route", "add", "unreachable", "default", "table", "1001", "metric", "4000000000", "proto", "77")
-    box.run(PYTHON, "-c", SHARING)
-    assert "239.192.0.77" in box.run("ss", "-Hulnp").stdout
+    box.run(PYTHON, "-c", SHARING, str(box.folder / "sync.key"))
+    assert ":3780" in box.run("ss", "-Htln").stdout
     box.run(*BGPLB, "node-agent", "--config", str(config), "cleanup")
     assert ours(box) == {}
     assert box.run("ls", "/run/bgplb/sessions").stdout == ""
-    assert "3780" not in box.run("ss", "-Hulnp").stdout
+    assert ":3780" not in box.run("ss", "-Htuln").stdout

@@ -10,8 +10,8 @@ import pytest
 from dataplane.wireguard.keys import parking_key
 from fsm.fence import Accepted, FenceState
 from fsm.records import AgentBase, EdgePool, NodePool
-from orchestrator.agents.edge_state import EdgeState
-from orchestrator.agents.node_state import NodeState
+from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.node.state import NodeState
 from orchestrator.daemon.state_file import save
 from tests.agents.fakes import WEB, base
 from tests.wiring.box import BGPLB, REPOSITORY, Box, Daemon, need
@@ -63,7 +63,7 @@ def test_without_etcd_a_daemon_is_asked_and_never_says_none_for_not_known(box: B
     box.bgplb("orchestrator", config)
     box.wait(lambda: "orchestrator.sock" in box.run("ls", "/run/bgplb", check=False).stdout, "its socket")
     unknown = box.run(*BGPLB, "status", "--config", str(config), check=False)
-    assert (unknown.returncode, unknown.stdout) == (5, "") and "not known yet" in unknown.stderr
+    assert (unknown.returncode, unknown.stdout) == (5, "") and "no data yet" in unknown.stderr
     remembered(box, "edge-agent")
     box.bgplb("edge-agent", box.config("edge-agent"))
     box.wait(lambda: {"bgplb-g0", "bgplb-g1"} <= set(box.links()), "the tunnels")
@@ -164,7 +164,7 @@ def test_a_second_agent_on_one_network(box: Box, role: str) -> None:
     first = box.bgplb("edge-agent", box.config("edge-agent"))
     box.wait(lambda: {"bgplb-g0", "bgplb-g1"} <= set(box.links()), "the first one's tunnels")
     config = box.config(role, name="other", state_dir=str(box.folder / "b"), run_dir="/run/b")
-    refused(box.bgplb(role, config), 6, "another agent", "stop that one")
+    refused(box.bgplb(role, config), 6, "another agent", "a host runs only one agent")
     assert box.run(*BGPLB, role, "--config", str(config), "cleanup", check=False).returncode == 6
     assert first.process.poll() is None
     assert {"bgplb-g0", "bgplb-g1"} <= set(box.links()), "what is another's is no leftover"
@@ -250,7 +250,9 @@ def test_an_interface_of_our_name_that_is_not_ours(box: Box) -> None:
     remembered(box, "edge-agent")
     box.run("ip", "link", "add", "bgplb-g1", "type", "veth", "peer", "name", "other")
     daemon = box.bgplb("edge-agent", box.config("edge-agent"))
-    box.wait(lambda: [line for line in daemon.events("problem") if "not ours" in line["what"]], "the problem")
+    box.wait(
+        lambda: [line for line in daemon.events("problem") if "not managed by bgplb" in line["what"]], "the problem"
+    )
     box.wait(lambda: WEB[0] in box.run("ip", "route", "show", "proto", "77").stdout, "gw-a is served all the same")
     assert "bgplb-g1" in box.links()
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from fsm.records import EdgePool
-from orchestrator.agents.edge_state import EdgeState
-from orchestrator.agents.journal import EdgeJournal
+from orchestrator.agents.edge.journal import EdgeJournal
+from orchestrator.agents.edge.state import EdgeState
 from orchestrator.store.keys import Keys
 from orchestrator.store.records import encode
 from tests.agents.fakes import WEB
@@ -94,7 +94,7 @@ def test_one_that_slept_longer_than_its_lease_asks_before_it_obeys(edge: Edge) -
     edge.until(lambda: edge.stored(AGENT) is None, "its lease to end", 3 * TTL_S)
     freeze(etcd.process.pid)
     edge.agent.process.send_signal(signal.SIGCONT)
-    edge.until(lambda: edge.agent.events("stood still; what is wanted is read anew"), "it to notice")
+    edge.until(lambda: edge.agent.events("process stalled; rereading desired state"), "it to notice")
     edge.stays("bgplb-g0", 1.0)
     etcd.process.send_signal(signal.SIGCONT)
     edge.until(lambda: edge.steers_to("bgplb-g1"), "the order that is still the order", 30)

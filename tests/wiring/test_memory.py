@@ -5,8 +5,8 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 
-from orchestrator.daemon.memory import STORE_STATE, recollection
 from orchestrator.daemon.state_file import load
+from orchestrator.daemon.store_identity import STORE_STATE, recollection
 from orchestrator.store.generation import Memory
 from orchestrator.store.keys import Keys
 

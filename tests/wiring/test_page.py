@@ -1,6 +1,6 @@
 """The live page in a real browser: it follows a real orchestrator, runs nothing of strangers, and says when it is old.
 
-`BGPLB_PAGE_PNG=docs/page.png` draws the picture of docs/monitoring.md.
+`BGPLB_PAGE_PNG=docs/page.png` draws the picture of docs/operations.md.
 """
 
 import asyncio
@@ -125,6 +125,6 @@ async def test_the_page_follows_runs_nothing_and_says_when_it_is_old(etcd: EtcdC
             process.terminate()
             await page.until("document.title === 'NO ANSWER - bgplb'")
             shown = await page.run("document.body.innerText")
-            assert "Nothing new from orch-1 for " in shown and "s ago it was DEGRADED: 3 of 3 pools served" in shown
+            assert "No update from orch-1 for " in shown and "s ago: DEGRADED: 3 of 3 pools served" in shown
     finally:
         await store.close()

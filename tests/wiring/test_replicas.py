@@ -12,14 +12,14 @@ import pytest
 
 from fsm.records import AgentRecord
 from orchestrator.config.orchestrator import OrchestratorConfig
-from orchestrator.daemon.asking import ask
+from orchestrator.daemon.admin_client import ask
 from orchestrator.daemon.process import UNREACHABLE, run
 from orchestrator.leader.loop import LeaderLoop
 from orchestrator.status import view
 from orchestrator.store.generation import Meta
 from orchestrator.store.port import KeyValue, Put, Refused, StoreError
 from orchestrator.store.records import decode, encode
-from orchestrator.wiring import decide
+from orchestrator.wiring import orchestrator
 from tests.agents.fakes import RealClock, eventually
 from tests.contract.store.cluster import free_ports
 from tests.contract.store.fake import FakeStore
@@ -57,10 +57,10 @@ class Orchestrators:
         self._starting = ""
         (folder / "manifests").mkdir()
         (folder / "manifests" / "all.yaml").write_text(MANIFESTS)
-        patch.setattr(decide, "open_store", lambda etcd, clock: self.stores[self._starting])
-        patch.setattr(decide, "until_signalled", lambda: self.asked[self._starting])
-        patch.setattr(decide, "BootClock", RealClock)
-        patch.setattr(decide, "settle_memory", lambda: None)
+        patch.setattr(orchestrator, "open_store", lambda etcd, clock: self.stores[self._starting])
+        patch.setattr(orchestrator, "until_signalled", lambda: self.asked[self._starting])
+        patch.setattr(orchestrator, "BootClock", RealClock)
+        patch.setattr("orchestrator.wiring.replica.settle_memory", lambda: None)
         self._agents = asyncio.create_task(self._beat())
 
     async def _beat(self) -> None:
@@ -83,7 +83,7 @@ class Orchestrators:
         )
         self._starting = name
         self.stores[name], self.asked[name] = self.world.server.client(), asyncio.Event()
-        self.tasks[name] = asyncio.create_task(decide.main(config))
+        self.tasks[name] = asyncio.create_task(orchestrator.main(config))
         await eventually(lambda: KEYS.agent("orchestrator", name) in self.world.server.items, f"{name} registers")
 
     def leader(self) -> str | None:

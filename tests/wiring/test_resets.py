@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dataplane.wireguard import userspace as wireguard_uapi
+from dataplane.wireguard import userspace
 from orchestrator.daemon.admin import AdminServer
 
 
@@ -92,8 +92,8 @@ async def test_who_asks_the_admin_socket_and_is_gone_leaves_no_error(
 async def test_a_wireguard_go_that_reset_the_connection_is_asked_on_a_new_one(
     tmp_path: Path, rude: RudePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wireguard_uapi, "SOCKET_DIR", tmp_path)
-    control = wireguard_uapi._Control("wg9", 5.0)
+    monkeypatch.setattr(userspace, "SOCKET_DIR", tmp_path)
+    control = userspace._Control("wg9", 5.0)
 
     def half_read(caller: socket.socket) -> None:
         caller.recv(3)
@@ -113,7 +113,7 @@ async def test_a_wireguard_go_that_reset_the_connection_is_asked_on_a_new_one(
 
 
 async def test_a_tls_connection_that_is_reset_at_its_first_word_leaves_no_stale_socket() -> None:
-    """uvloop before 0.24 kept the socket's object, which later closed whatever had got its number (decision 0055)."""
+    """uvloop before 0.24 kept the socket's object, which later closed whatever had got its number (decision 0028)."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         caller = socket.create_connection(listening.getsockname())
         peer, _ = listening.accept()

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.conntrack.order import STATUS, WANTED, Sharing, Status, read
+from dataplane.conntrack.control import STATUS, WANTED, Sharing, Status, read
 from orchestrator.daemon import sharing
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.sharing import SessionSync

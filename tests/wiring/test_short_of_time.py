@@ -11,7 +11,7 @@ import msgspec
 import pytest
 import yaml
 
-from orchestrator.daemon.asking import AdminError, ask
+from orchestrator.daemon.admin_client import AdminError, ask
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 from prometheus_client import generate_latest
 
-from dataplane.conntrack.order import Status
+from dataplane.conntrack.control import Status
 from dataplane.rtnetlink.events import RouteChange
 from fsm.records import AgentRecord, HistoryEntry, PoolRecord, Request
-from orchestrator.agents.edge import PoolSteering
-from orchestrator.agents.link import AgentLink
-from orchestrator.agents.node import PoolAnswers
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.store_session import AgentLink
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.registry import registry_of
 from orchestrator.store.heartbeat import HeartbeatWriter
@@ -27,7 +27,7 @@ from orchestrator.store.lease import LeaseSession
 from orchestrator.store.port import Put
 from orchestrator.store.records import decode, encode
 from orchestrator.store.registration import Registration
-from orchestrator.wiring import decide
+from orchestrator.wiring import orchestrator
 from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import KEYS, WEB, RealClock, eventually, key_of
@@ -142,10 +142,10 @@ async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     made, asked = Network(tmp_path), asyncio.Event()
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "all.yaml").write_text(MANIFESTS)
-    monkeypatch.setattr(decide, "open_store", lambda etcd, clock: made.client())
-    monkeypatch.setattr(decide, "until_signalled", lambda: asked)
-    monkeypatch.setattr(decide, "BootClock", RealClock)
-    monkeypatch.setattr(decide, "settle_memory", lambda: None)
+    monkeypatch.setattr(orchestrator, "open_store", lambda etcd, clock: made.client())
+    monkeypatch.setattr(orchestrator, "until_signalled", lambda: asked)
+    monkeypatch.setattr(orchestrator, "BootClock", RealClock)
+    monkeypatch.setattr("orchestrator.wiring.replica.settle_memory", lambda: None)
     config = OrchestratorConfig.model_validate(
         {
             "name": "orch-1",
@@ -160,7 +160,7 @@ async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         await stack.enter_async_context(made.edge.running())
         for name in DEVICES:
             await made.power_on(name)
-        playing, leading = asyncio.create_task(made.play()), asyncio.create_task(decide.main(config))
+        playing, leading = asyncio.create_task(made.play()), asyncio.create_task(orchestrator.main(config))
         yield made
         asked.set()
         await asyncio.wait_for(leading, 10)

@@ -1,4 +1,4 @@
-# The chart's objects, for `kubectl apply --server-side -k`. Not edited: name your image in a kustomization above this one.
+# The rendered chart, for `kubectl apply --server-side -k`. Do not edit; set your image in an overlay.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [namespace.yaml, objects.yaml]

@@ -37,7 +37,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: Edges and gateways.
+            description: A group of gateways, and the edge servers that they connect to.
             type: object
             properties:
               edges:
@@ -86,7 +86,7 @@ spec:
                   message: a list of 1 to 64 edges, each with name, endpoint and asn
               gateways:
                 description: 'Names of the gateways (`name` in their configuration) that may carry the pools. Allowed: a list
-                  of 1 to 255 names.'
+                  of up to 255 names.'
                 type: array
                 maxItems: 255
                 x-kubernetes-list-type: set
@@ -96,9 +96,6 @@ spec:
                   x-kubernetes-validations:
                   - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
-                x-kubernetes-validations:
-                - rule: size(self) >= 1
-                  message: a list of 1 to 255 names
               gatewayASN:
                 description: 'AS number of all gateways in the private BGP. Allowed: 1 to 4294967294, but not 23456 or 65535
                   (RFC 6793, RFC 7300).'
@@ -152,8 +149,8 @@ spec:
                     - rule: self >= 1024 && self <= 65280
                       message: 1024 to 65280
                   ipv4:
-                    description: 'IPv4 range for the tunnels: a /24 per gateway, with a /31 per edge. Allowed: a text: an
-                      IPv4 prefix such as 10.77.0.0/16. Default: 10.77.0.0/16.'
+                    description: 'IPv4 range for the tunnels: a /24 per gateway, with a /31 per edge. Allowed: an IPv4 prefix
+                      such as 10.77.0.0/16. Default: 10.77.0.0/16.'
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
@@ -164,9 +161,39 @@ spec:
                         == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16'''
                       rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                         >= 0 && cidr(self).prefixLength() <= 16))
+                    - message: routable
+                      messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                        && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not
+                        (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                        && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback
+                        and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
+                        && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                        && cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ff00::/8 is not (multicast)''
+                        : ''routable'''
+                      rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                        ]*''))))'
                   ipv6:
-                    description: 'IPv6 range for the tunnels: a /64 per gateway, with a /127 per edge. Allowed: a text: an
-                      IPv6 prefix such as fd77::/48. Default: fd77::/48.'
+                    description: 'IPv6 range for the tunnels: a /64 per gateway, with a /127 per edge. Allowed: an IPv6 prefix
+                      such as fd77::/48. Default: fd77::/48.'
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
@@ -177,13 +204,43 @@ spec:
                         == 4 ? 32 : 128]) : ''an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48'''
                       rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                         >= 0 && cidr(self).prefixLength() <= 48))
+                    - message: routable
+                      messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                        && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not
+                        (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                        && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback
+                        and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
+                        && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                        && cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ff00::/8 is not (multicast)''
+                        : ''routable'''
+                      rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                        ]*''))))'
                   probe:
                     description: 'Addresses of the probes. Allowed: a mapping with ipv4 and ipv6.'
                     type: object
                     properties:
                       ipv4:
-                        description: 'IPv4 range for the probe addresses, one per gateway. Allowed: a text: an IPv4 prefix
-                          such as 10.78.0.0/24. Default: 10.78.0.0/24.'
+                        description: 'IPv4 range for the probe addresses, one per gateway. Allowed: an IPv4 prefix such as
+                          10.78.0.0/24. Default: 10.78.0.0/24.'
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
@@ -195,9 +252,39 @@ spec:
                             as 10.78.0.0/24'''
                           rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                             >= 0 && cidr(self).prefixLength() <= 24))
+                        - message: routable
+                          messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                            && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
+                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8
+                            is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                            && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified,
+                            loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                            && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not
+                            (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                          rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                            ]*''))))'
                       ipv6:
-                        description: 'IPv6 range for the probe addresses, one per gateway. Allowed: a text: an IPv6 prefix
-                          such as fd78::/64. Default: fd78::/64.'
+                        description: 'IPv6 range for the probe addresses, one per gateway. Allowed: an IPv6 prefix such as
+                          fd78::/64. Default: fd78::/64.'
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
@@ -208,31 +295,72 @@ spec:
                             == 4 ? 32 : 128]) : ''an IPv6 prefix of /64 or shorter without host bits, such as fd78::/64'''
                           rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                             >= 0 && cidr(self).prefixLength() <= 64))
+                        - message: routable
+                          messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                            && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
+                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8
+                            is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                            && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified,
+                            loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                            && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not
+                            (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                          rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                            ]*''))))'
                 x-kubernetes-validations:
                 - fieldPath: .probe.ipv4
                   messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
                   rule: '!(has(self.ipv4) && has(self.probe) && has(self.probe.ipv4) && isCIDR(self.ipv4) && isCIDR(self.probe.ipv4)
-                    && (cidr(self.ipv4).containsCIDR(self.probe.ipv4) || cidr(self.probe.ipv4).containsCIDR(self.ipv4)))'
+                    && ((cidr(self.ipv4).containsIP(cidr(self.probe.ipv4).ip()) && cidr(self.ipv4).prefixLength() <= cidr(self.probe.ipv4).prefixLength())
+                    || (cidr(self.probe.ipv4).containsIP(cidr(self.ipv4).ip()) && cidr(self.probe.ipv4).prefixLength() <=
+                    cidr(self.ipv4).prefixLength())))'
                 - fieldPath: .probe.ipv4
                   messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
                   rule: '!(has(self.ipv4) && !(has(self.probe) && has(self.probe.ipv4)) && isCIDR(self.ipv4) && isCIDR(''10.78.0.0/24'')
-                    && (cidr(self.ipv4).containsCIDR(''10.78.0.0/24'') || cidr(''10.78.0.0/24'').containsCIDR(self.ipv4)))'
+                    && ((cidr(self.ipv4).containsIP(cidr(''10.78.0.0/24'').ip()) && cidr(self.ipv4).prefixLength() <= cidr(''10.78.0.0/24'').prefixLength())
+                    || (cidr(''10.78.0.0/24'').containsIP(cidr(self.ipv4).ip()) && cidr(''10.78.0.0/24'').prefixLength() <=
+                    cidr(self.ipv4).prefixLength())))'
                 - fieldPath: .probe.ipv4
                   messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + ''10.77.0.0/16'''
                   rule: '!(!has(self.ipv4) && has(self.probe) && has(self.probe.ipv4) && isCIDR(''10.77.0.0/16'') && isCIDR(self.probe.ipv4)
-                    && (cidr(''10.77.0.0/16'').containsCIDR(self.probe.ipv4) || cidr(self.probe.ipv4).containsCIDR(''10.77.0.0/16'')))'
+                    && ((cidr(''10.77.0.0/16'').containsIP(cidr(self.probe.ipv4).ip()) && cidr(''10.77.0.0/16'').prefixLength()
+                    <= cidr(self.probe.ipv4).prefixLength()) || (cidr(self.probe.ipv4).containsIP(cidr(''10.77.0.0/16'').ip())
+                    && cidr(self.probe.ipv4).prefixLength() <= cidr(''10.77.0.0/16'').prefixLength())))'
                 - fieldPath: .probe.ipv6
                   messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
                   rule: '!(has(self.ipv6) && has(self.probe) && has(self.probe.ipv6) && isCIDR(self.ipv6) && isCIDR(self.probe.ipv6)
-                    && (cidr(self.ipv6).containsCIDR(self.probe.ipv6) || cidr(self.probe.ipv6).containsCIDR(self.ipv6)))'
+                    && ((cidr(self.ipv6).containsIP(cidr(self.probe.ipv6).ip()) && cidr(self.ipv6).prefixLength() <= cidr(self.probe.ipv6).prefixLength())
+                    || (cidr(self.probe.ipv6).containsIP(cidr(self.ipv6).ip()) && cidr(self.probe.ipv6).prefixLength() <=
+                    cidr(self.ipv6).prefixLength())))'
                 - fieldPath: .probe.ipv6
                   messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
                   rule: '!(has(self.ipv6) && !(has(self.probe) && has(self.probe.ipv6)) && isCIDR(self.ipv6) && isCIDR(''fd78::/64'')
-                    && (cidr(self.ipv6).containsCIDR(''fd78::/64'') || cidr(''fd78::/64'').containsCIDR(self.ipv6)))'
+                    && ((cidr(self.ipv6).containsIP(cidr(''fd78::/64'').ip()) && cidr(self.ipv6).prefixLength() <= cidr(''fd78::/64'').prefixLength())
+                    || (cidr(''fd78::/64'').containsIP(cidr(self.ipv6).ip()) && cidr(''fd78::/64'').prefixLength() <= cidr(self.ipv6).prefixLength())))'
                 - fieldPath: .probe.ipv6
                   messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + ''fd77::/48'''
                   rule: '!(!has(self.ipv6) && has(self.probe) && has(self.probe.ipv6) && isCIDR(''fd77::/48'') && isCIDR(self.probe.ipv6)
-                    && (cidr(''fd77::/48'').containsCIDR(self.probe.ipv6) || cidr(self.probe.ipv6).containsCIDR(''fd77::/48'')))'
+                    && ((cidr(''fd77::/48'').containsIP(cidr(self.probe.ipv6).ip()) && cidr(''fd77::/48'').prefixLength()
+                    <= cidr(self.probe.ipv6).prefixLength()) || (cidr(self.probe.ipv6).containsIP(cidr(''fd77::/48'').ip())
+                    && cidr(self.probe.ipv6).prefixLength() <= cidr(''fd77::/48'').prefixLength())))'
               bgp:
                 description: 'The private BGP. Allowed: a mapping with holdTimeSeconds.'
                 type: object
@@ -262,8 +390,8 @@ spec:
                       Default: false.'
                     type: boolean
                   preemptDelaySeconds:
-                    description: 'How long that gateway must have been ready before, in seconds. Allowed: 0 to 86400 seconds.
-                      Default: 300.'
+                    description: 'How long that gateway must be ready before pools move back, in seconds. Allowed: 0 to 86400
+                      seconds. Default: 300.'
                     type: integer
                     format: int64
                     x-kubernetes-validations:
@@ -287,8 +415,8 @@ spec:
                     - rule: self in ['none', 'move']
                       message: none or move
                   drainLingerMilliseconds:
-                    description: 'In a planned move: how long the edge still accepts answers from the old gateway. Allowed:
-                      0 to 5000 milliseconds. Default: 500.'
+                    description: 'In a planned move: how long the edge still accepts replies from the old gateway, beyond
+                      one round trip. Allowed: 0 to 5000 milliseconds. Default: 500.'
                     type: integer
                     format: int64
                     x-kubernetes-validations:
@@ -315,7 +443,7 @@ spec:
               message: an endpoint that is not in the list already
               rule: self.edges.all(e, self.edges.exists_one(o, o.endpoint == e.endpoint))
           status:
-            description: What has become of the edges and gateways.
+            description: Observed state of the edges and gateways.
             type: object
             properties:
               observedGeneration:
@@ -366,11 +494,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -445,11 +573,12 @@ spec:
           metadata:
             type: object
           spec:
-            description: What is wanted of the pool.
+            description: Desired state of the pool.
             type: object
             properties:
               aggregate:
-                description: 'Prefix that the edge announces to its transit. Allowed: an IPv4 or IPv6 prefix, such as 192.0.2.0/24.'
+                description: 'Prefix that the edge announces to its transit. If given, the addresses must lie within it. Allowed:
+                  an IPv4 or IPv6 prefix, such as 192.0.2.0/24.'
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
@@ -462,8 +591,7 @@ spec:
                     >= 0 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 128))
               aggregateIPv6:
-                description: 'The same for IPv6, if the pool has IPv4 and IPv6 addresses. Allowed: an IPv6 prefix, such as
-                  2001:db8::/32.'
+                description: 'IPv6 aggregate of a dual-stack pool. Allowed: an IPv6 prefix, such as 2001:db8::/32.'
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
@@ -475,25 +603,74 @@ spec:
                   rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 128))
               addresses:
-                description: 'Prefixes of the pool; they always move together. Allowed: a list of 1 to 64 prefixes within
-                  aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128.'
+                description: 'Prefixes, single addresses or ranges (192.0.2.10-192.0.2.20) of the pool; they always move together.
+                  A range counts as the prefixes that cover it. Allowed: a list of 1 to 64 prefixes within aggregate, IPv4
+                  of /16 to /32 and IPv6 of /32 to /128.'
                 type: array
                 maxItems: 64
                 x-kubernetes-list-type: set
                 items:
                   type: string
-                  maxLength: 43
+                  maxLength: 81
                   x-kubernetes-validations:
                   - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
-                      or 2001:db8:2::/64
-                    messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                      is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 prefix of /16 to /32 or an IPv6
-                      prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64; a single address is
-                      %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6
-                      prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64'''
-                    rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
+                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
+                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
+                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
+                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
+                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
+                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                    rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
+                      + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
+                      + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
+                      * 16777216 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[1]) * 65536 + int(self.substring(0,
+                      self.indexOf(''-'')).trim().split(''.'')[2]) * 256 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[3])
+                      * 1 <= int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[0]) * 16777216 + int(self.substring(self.indexOf(''-'')
+                      + 1).trim().split(''.'')[1]) * 65536 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[2])
+                      * 256 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[3]) * 1)) : (isIP(self) || (isCIDR(self)
+                      && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
-                      >= 32 && cidr(self).prefixLength() <= 128))
+                      >= 32 && cidr(self).prefixLength() <= 128))))'
+                  - message: routable
+                    messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                      && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not (loopback)''
+                      : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                      && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                      && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                      cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not (link-local)''
+                      : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : (isCIDR(self) ? (cidr(''169.254.0.0/16'').containsIP(cidr(self).ip())
+                      && cidr(''169.254.0.0/16'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                      && cidr(''169.254.0.0/16'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 169.254.0.0/16 is
+                      not (link-local)'' : (isCIDR(self) ? (cidr(''240.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''240.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''240.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 240.0.0.0/4 is not (reserved)'' : ''routable'''
+                    rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''169.254.0.0/16'').containsIP(cidr(self).ip()) && cidr(''169.254.0.0/16'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''169.254.0.0/16'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''240.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''240.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''240.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))))'
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
                   message: a list of 1 to 64 prefixes within aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128
@@ -513,16 +690,34 @@ spec:
                 type: boolean
               excluded:
                 description: 'Addresses that no service gets from now on; a service that has one keeps it. Allowed: a list
-                  of up to 64 addresses and prefixes of the pool.'
+                  of up to 64 addresses, prefixes and ranges of the pool.'
                 type: array
                 maxItems: 64
                 x-kubernetes-list-type: set
                 items:
                   type: string
-                  maxLength: 43
+                  maxLength: 81
                   x-kubernetes-validations:
-                  - message: an IP address or a prefix without host bits, such as 192.0.2.10 or 192.0.2.0/29
-                    rule: isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())
+                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
+                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
+                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
+                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
+                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
+                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
+                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                    rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
+                      + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
+                      + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
+                      * 16777216 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[1]) * 65536 + int(self.substring(0,
+                      self.indexOf(''-'')).trim().split(''.'')[2]) * 256 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[3])
+                      * 1 <= int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[0]) * 16777216 + int(self.substring(self.indexOf(''-'')
+                      + 1).trim().split(''.'')[1]) * 65536 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[2])
+                      * 256 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[3]) * 1)) : (isIP(self) || (isCIDR(self)
+                      && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
+                      >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
+                      >= 32 && cidr(self).prefixLength() <= 128))))'
               reservations:
                 description: 'Addresses that are kept for one service each; that service gets its address without asking.
                   Allowed: a list of up to 64 mappings with address, namespace and name.'
@@ -532,7 +727,7 @@ spec:
                 - address
                 x-kubernetes-list-type: map
                 items:
-                  description: An address that only one Service gets, whether it is there or not.
+                  description: An address reserved for one Service, which need not exist yet.
                   type: object
                   properties:
                     address:
@@ -574,6 +769,203 @@ spec:
                   x-kubernetes-validations:
                   - message: an IP address, such as 192.0.2.10
                     rule: isIP(self)
+              healthCheck:
+                description: 'A service check. The pool moves if it fails on the owner and passes on a standby. Allowed: a
+                  mapping with address and port.'
+                type: object
+                properties:
+                  address:
+                    description: 'Address of the service. `healthCheck` as a whole is optional. Allowed: an address of the
+                      pool.'
+                    type: string
+                    maxLength: 43
+                    x-kubernetes-validations:
+                    - message: an IP address, such as 192.0.2.10
+                      rule: isIP(self)
+                  port:
+                    description: 'TCP port of the service. Allowed: 1 to 65535.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 1 && self <= 65535
+                      message: 1 to 65535
+                  path:
+                    description: 'Path for an HTTP GET without TLS, which passes with status 200 to 399. Without it the check
+                      is a TCP connect. Allowed: up to 256 ASCII characters without spaces that begin with /, such as /healthz.'
+                    type: string
+                    maxLength: 256
+                    x-kubernetes-validations:
+                    - message: up to 256 ASCII characters without spaces that begin with /, such as /healthz
+                      rule: self.matches('^/[!-~]*$')
+                  host:
+                    description: 'Host header of the HTTP GET; by default the address and port. Allowed: a host name or IP
+                      address with an optional port, such as example.com or [2001:db8::1]:8080.'
+                    type: string
+                    maxLength: 256
+                    x-kubernetes-validations:
+                    - message: a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080
+                      rule: self.matches('^([A-Za-z0-9._-]+|\\[[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*\\])(:[0-9]+)?$')
+                  intervalSeconds:
+                    description: 'Time between two attempts, in seconds. An attempt times out after three quarters of it;
+                      three equal results in a row count. Allowed: 1 to 60 seconds. Default: 2.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 1 && self <= 60
+                      message: 1 to 60 seconds
+                required:
+                - address
+                - port
+              portMappings:
+                description: 'Ports of a shared public address that the edges send to this pool. Allowed: a list of up to
+                  64 mappings with protocol, port and to.'
+                type: array
+                maxItems: 64
+                items:
+                  description: Public ports that the edges DNAT to a pool address, keeping the port number and the client's
+                    address.
+                  type: object
+                  properties:
+                    protocol:
+                      description: 'Transport protocol. Allowed: TCP or UDP.'
+                      type: string
+                      maxLength: 253
+                      x-kubernetes-validations:
+                      - rule: self in ['TCP', 'UDP']
+                        message: TCP or UDP
+                    port:
+                      description: 'The port, or the first of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    endPort:
+                      description: 'The last port of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    address:
+                      description: 'Address that clients connect to: the edge''s own, on its link or routed to it. Default:
+                        all its own addresses. Allowed: an IP address.'
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                    to:
+                      description: 'Where the edges send these ports. Allowed: an address of the pool.'
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                  required:
+                  - protocol
+                  - port
+                  - to
+                  x-kubernetes-validations:
+                  - fieldPath: .endPort
+                    message: at least port
+                    rule: '!has(self.endPort) || self.endPort >= self.port'
+                  - fieldPath: .to
+                    message: of the same IP version as address
+                    rule: '!has(self.address) || !has(self.to) || self.address.contains('':'') == self.to.contains('':'')'
+              forwards:
+                description: 'Ports of the pool that the gateways send to a service. Each is checked like a healthCheck. Allowed:
+                  a list of up to 64 mappings with address, protocol and port.'
+                type: array
+                maxItems: 64
+                items:
+                  description: Ports of a pool address that the gateways DNAT to a service, with a health check of that service.
+                  type: object
+                  properties:
+                    protocol:
+                      description: 'Transport protocol. Allowed: TCP or UDP.'
+                      type: string
+                      maxLength: 253
+                      x-kubernetes-validations:
+                      - rule: self in ['TCP', 'UDP']
+                        message: TCP or UDP
+                    port:
+                      description: 'The port, or the first of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    endPort:
+                      description: 'The last port of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    address:
+                      description: 'Address at which the traffic arrives. Allowed: an address of the pool.'
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                    to:
+                      description: 'Address of the service. Default: each gateway itself. Allowed: an IP address.'
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                    toPort:
+                      description: 'Port of the service, or the first of its range. Default: port. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    masquerade:
+                      description: 'Use the gateway''s address as the source, so that a service on another host replies to
+                        the gateway. Allowed: true or false. Default: true.'
+                      type: boolean
+                    check:
+                      description: 'Which ports must be open. Host: none, for ports that the service opens on demand. Allowed:
+                        EveryPort, FirstPort or Host. Default: EveryPort.'
+                      type: string
+                      maxLength: 253
+                      x-kubernetes-validations:
+                      - rule: self in ['EveryPort', 'FirstPort', 'Host']
+                        message: EveryPort, FirstPort or Host
+                    udpRequest:
+                      description: 'Datagram to which a UDP service must reply. Without it, a silent port passes. Allowed:
+                        1 to 512 bytes in hexadecimal, such as 70696e67.'
+                      type: string
+                      maxLength: 1024
+                      x-kubernetes-validations:
+                      - message: 1 to 512 bytes in hexadecimal, such as 70696e67
+                        rule: self.matches('^([0-9A-Fa-f]{2})+$')
+                  required:
+                  - protocol
+                  - port
+                  - address
+                  x-kubernetes-validations:
+                  - fieldPath: .endPort
+                    message: at least port
+                    rule: '!has(self.endPort) || self.endPort >= self.port'
+                  - fieldPath: .to
+                    message: of the same IP version as address
+                    rule: '!has(self.address) || !has(self.to) || self.address.contains('':'') == self.to.contains('':'')'
+                  - fieldPath: .toPort
+                    message: equal to port, or the start of at most 1024 ports that end at or below 65535
+                    rule: '!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || (self.endPort - self.port
+                      < 1024 && self.toPort + self.endPort - self.port <= 65535)'
+                  - fieldPath: .udpRequest
+                    message: left out unless protocol is UDP and check is EveryPort or FirstPort
+                    rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || self.check != ''Host''))'
+              proxyNeighbors:
+                description: 'The edges answer ARP and NDP for the pool''s addresses (at most 256), which are on their link.
+                  Allowed: true or false. Default: false.'
+                type: boolean
               keepAddresses:
                 description: 'A service keeps its first address: bgplb writes it into the service, for MetalLB. Allowed: true
                   or false. Default: true.'
@@ -602,11 +994,11 @@ spec:
                     type: array
                     maxItems: 8
                     items:
-                      description: 'Kubernetes'' own label selector: all that is said has to hold.'
+                      description: A Kubernetes label selector. All requirements must match.
                       type: object
                       properties:
                         matchLabels:
-                          description: 'Labels with these values. Allowed: a mapping of texts.'
+                          description: 'Labels with these values. Allowed: a mapping of strings.'
                           type: object
                           maxProperties: 16
                           additionalProperties:
@@ -625,7 +1017,7 @@ spec:
                           type: array
                           maxItems: 16
                           items:
-                            description: One line of a label selector.
+                            description: One requirement of a label selector.
                             type: object
                             properties:
                               key:
@@ -644,7 +1036,7 @@ spec:
                                 - rule: self in ['In', 'NotIn', 'Exists', 'DoesNotExist']
                                   message: In, NotIn, Exists or DoesNotExist
                               values:
-                                description: 'Its values, for In and NotIn. Allowed: a list of texts.'
+                                description: 'Its values, for In and NotIn. Allowed: a list of strings.'
                                 type: array
                                 maxItems: 16
                                 items:
@@ -667,11 +1059,11 @@ spec:
                     type: array
                     maxItems: 8
                     items:
-                      description: 'Kubernetes'' own label selector: all that is said has to hold.'
+                      description: A Kubernetes label selector. All requirements must match.
                       type: object
                       properties:
                         matchLabels:
-                          description: 'Labels with these values. Allowed: a mapping of texts.'
+                          description: 'Labels with these values. Allowed: a mapping of strings.'
                           type: object
                           maxProperties: 16
                           additionalProperties:
@@ -690,7 +1082,7 @@ spec:
                           type: array
                           maxItems: 16
                           items:
-                            description: One line of a label selector.
+                            description: One requirement of a label selector.
                             type: object
                             properties:
                               key:
@@ -709,7 +1101,7 @@ spec:
                                 - rule: self in ['In', 'NotIn', 'Exists', 'DoesNotExist']
                                   message: In, NotIn, Exists or DoesNotExist
                               values:
-                                description: 'Its values, for In and NotIn. Allowed: a list of texts.'
+                                description: 'Its values, for In and NotIn. Allowed: a list of strings.'
                                 type: array
                                 maxItems: 16
                                 items:
@@ -748,46 +1140,81 @@ spec:
                   true or false. Default: false.'
                 type: boolean
             required:
-            - aggregate
             - addresses
             - gatewayRef
             x-kubernetes-validations:
+            - fieldPath: .addresses
+              message: within aggregate or aggregateIPv6
+              rule: '!has(self.aggregate) || !isCIDR(self.aggregate) || self.addresses.all(a, a.contains(''-'') ? (!isIP(a.substring(0,
+                a.indexOf(''-'')).trim()) || cidr(self.aggregate).containsIP(a.substring(0, a.indexOf(''-'')).trim()) || (has(self.aggregateIPv6)
+                && (!isCIDR(self.aggregateIPv6) || cidr(self.aggregateIPv6).containsIP(a.substring(0, a.indexOf(''-'')).trim()))))
+                && (!isIP(a.substring(a.indexOf(''-'') + 1).trim()) || cidr(self.aggregate).containsIP(a.substring(a.indexOf(''-'')
+                + 1).trim()) || (has(self.aggregateIPv6) && (!isCIDR(self.aggregateIPv6) || cidr(self.aggregateIPv6).containsIP(a.substring(a.indexOf(''-'')
+                + 1).trim())))) : (!isIP(a) || cidr(self.aggregate).containsIP(a) || (has(self.aggregateIPv6) && (!isCIDR(self.aggregateIPv6)
+                || cidr(self.aggregateIPv6).containsIP(a)))))'
+            - fieldPath: .aggregateIPv6
+              message: given together with aggregate; an IPv6-only pool has its prefix there
+              rule: has(self.aggregate) || !has(self.aggregateIPv6)
             - fieldPath: .aggregateIPv6
               messageExpression: '''left out, as aggregate is an IPv6 prefix already, '' + self.aggregate'
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.aggregateIPv6) || cidr(self.aggregate).ip().family()
-                == 4'
+              rule: '!has(self.aggregate) || !((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a))
+                && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6)))
+                || !has(self.aggregateIPv6) || cidr(self.aggregate).ip().family() == 4'
             - fieldPath: .addresses
-              messageExpression: 'self.addresses.filter(a, !(cidr(self.aggregate).containsCIDR(a) || (has(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).containsCIDR(a)))).map(a, cidr(a).ip().family() == cidr(self.aggregate).ip().family()
+              messageExpression: 'self.addresses.filter(a, !((cidr(self.aggregate).containsIP(cidr(a).ip()) && cidr(self.aggregate).prefixLength()
+                <= cidr(a).prefixLength()) || (has(self.aggregateIPv6) && (cidr(self.aggregateIPv6).containsIP(cidr(a).ip())
+                && cidr(self.aggregateIPv6).prefixLength() <= cidr(a).prefixLength())))).map(a, cidr(a).ip().family() == cidr(self.aggregate).ip().family()
                 ? ''a prefix within the aggregate %s, unlike %s''.format([self.aggregate, a]) : cidr(a).ip().family() == 4
                 ? ''a prefix within an aggregate of its family: the aggregate is %s, unlike %s''.format([self.aggregate, a])
                 : has(self.aggregateIPv6) ? ''a prefix within the aggregate %s, unlike %s''.format([self.aggregateIPv6, a])
                 : ''a prefix within an aggregate of its family: give aggregateIPv6 as well, unlike %s''.format([a]))[0]'
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || self.addresses.all(a, (cidr(self.aggregate).containsCIDR(a)
-                || (has(self.aggregateIPv6) && cidr(self.aggregateIPv6).containsCIDR(a))))'
+              rule: '!has(self.aggregate) || !((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a))
+                && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6)))
+                || self.addresses.all(a, ((cidr(self.aggregate).containsIP(cidr(a).ip()) && cidr(self.aggregate).prefixLength()
+                <= cidr(a).prefixLength()) || (has(self.aggregateIPv6) && (cidr(self.aggregateIPv6).containsIP(cidr(a).ip())
+                && cidr(self.aggregateIPv6).prefixLength() <= cidr(a).prefixLength()))))'
             - fieldPath: .addresses
-              messageExpression: self.addresses.filter(a, self.addresses.exists(b, (a != b && (cidr(a).containsCIDR(b) ||
-                cidr(b).containsCIDR(a))))).map(a, 'a prefix that does not overlap %s of the same pool'.format([a]))[0]
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || !self.addresses.exists(a, self.addresses.exists(b, (a
-                != b && (cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))))'
+              messageExpression: self.addresses.filter(a, self.addresses.exists(b, (a != b && ((cidr(a).containsIP(cidr(b).ip())
+                && cidr(a).prefixLength() <= cidr(b).prefixLength()) || (cidr(b).containsIP(cidr(a).ip()) && cidr(b).prefixLength()
+                <= cidr(a).prefixLength()))))).map(a, 'a prefix that does not overlap %s of the same pool'.format([a]))[0]
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !self.addresses.exists(a,
+                self.addresses.exists(b, (a != b && ((cidr(a).containsIP(cidr(b).ip()) && cidr(a).prefixLength() <= cidr(b).prefixLength())
+                || (cidr(b).containsIP(cidr(a).ip()) && cidr(b).prefixLength() <= cidr(a).prefixLength())))))'
             - fieldPath: .reservations
               message: an address within spec.addresses
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.reservations) || self.reservations.all(e, !isIP(e.address)
-                || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.reservations)
+                || self.reservations.all(e, !isIP(e.address) || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
+            - fieldPath: .portMappings
+              message: an address within spec.addresses
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.portMappings)
+                || self.portMappings.all(e, !isIP(e.to) || self.addresses.exists(a, cidr(a).containsIP(e.to)))'
+            - fieldPath: .forwards
+              message: an address within spec.addresses
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.forwards) ||
+                self.forwards.all(e, !isIP(e.address) || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
             - fieldPath: .excluded
               message: an address within spec.addresses
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.excluded) || self.excluded.all(e, !(isIP(e)
-                || isCIDR(e)) || self.addresses.exists(a, isIP(e) ? cidr(a).containsIP(e) : cidr(a).containsCIDR(e)))'
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.excluded) ||
+                self.excluded.all(e, !(isIP(e) || isCIDR(e)) || self.addresses.exists(a, isIP(e) ? cidr(a).containsIP(e) :
+                (cidr(a).containsIP(cidr(e).ip()) && cidr(a).prefixLength() <= cidr(e).prefixLength())))'
+            - fieldPath: .healthCheck.address
+              message: an address within spec.addresses
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.healthCheck)
+                || !isIP(self.healthCheck.address) || self.addresses.exists(a, cidr(a).containsIP(self.healthCheck.address))'
+            - fieldPath: .healthCheck.host
+              message: 'given together with path: a TCP check sends no Host header'
+              rule: '!has(self.healthCheck) || !has(self.healthCheck.host) || has(self.healthCheck.path)'
             - fieldPath: .gatewayRef
               messageExpression: '''\'''' + oldSelf.gatewayRef + ''\'' as before; to change it, delete the pool first'''
               rule: self.gatewayRef == oldSelf.gatewayRef
           status:
-            description: What has become of the pool.
+            description: Observed state of the pool.
             type: object
             properties:
               observedGeneration:
@@ -822,7 +1249,7 @@ spec:
                 - service
                 x-kubernetes-list-type: map
                 items:
-                  description: A Service that was deleted, and gets its addresses back if it is made anew while they are free.
+                  description: A deleted Service. It gets its addresses back if it is recreated while they are free.
                   type: object
                   properties:
                     service:
@@ -874,11 +1301,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -961,7 +1388,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: 'Whose packets may leave: that the object is there allows it.'
+            description: The tenant network that gets internet access for as long as this object exists.
             type: object
             properties:
               vpcRef:
@@ -984,13 +1411,17 @@ spec:
             - vpcRef
             - vpcAttachmentRef
           status:
-            description: What has become of the policy.
+            description: Observed state of the policy.
             type: object
             properties:
               observedGeneration:
                 description: 'Generation of `spec` that this status describes. Allowed: a number.'
                 type: integer
                 format: int64
+              state:
+                description: 'State of the policy''s state machine. Allowed: a state of `bgplb fsm table --kind egress-policy`.'
+                type: string
+                maxLength: 32
               assignedGatewayNode:
                 description: 'The policy''s NetworkGateway; it stays the same. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and
                   ''-'', not beginning or ending with ''-'' (RFC 1123).'
@@ -1042,11 +1473,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -1066,6 +1497,9 @@ spec:
     - name: Attachment
       type: string
       jsonPath: .spec.vpcAttachmentRef
+    - name: State
+      type: string
+      jsonPath: .status.state
     - name: Gateway
       type: string
       jsonPath: .status.servingGatewayNode
@@ -1125,7 +1559,8 @@ spec:
           metadata:
             type: object
           spec:
-            description: 'A way out: a public address, and the segment that leads to it.'
+            description: A public SNAT address and the SRv6 locator that leads to it. With neither, the gateway offers no
+              egress.
             type: object
             properties:
               poolRef:
@@ -1137,8 +1572,8 @@ spec:
                 - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               egressSID:
-                description: 'IPv6 prefix (locator) of the SRv6 segments that tenants'' packets are sent to. Allowed: an IPv6
-                  prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48.'
+                description: 'IPv6 prefix (locator) of the SRv6 segments that tenants'' packets are sent to. Set together
+                  with poolRef. Allowed: an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48.'
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
@@ -1167,14 +1602,43 @@ spec:
                     rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 10 && cidr(self).prefixLength() <= 30) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                       >= 32 && cidr(self).prefixLength() <= 112))
+                  - message: routable
+                    messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                      && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not (loopback)''
+                      : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                      && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                      && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                      cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not (link-local)''
+                      : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                    rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                      ]*''))))'
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
                   message: a list of one or two prefixes, of different families
-            required:
-            - poolRef
-            - egressSID
+            x-kubernetes-validations:
+            - message: poolRef and egressSID together, or neither for a gateway without egress
+              rule: has(self.poolRef) == has(self.egressSID)
           status:
-            description: What has become of the way out. Its address and its segments are there together, or neither is.
+            description: Observed state of the egress gateway. Address and locator are both set or both absent.
             type: object
             properties:
               observedGeneration:
@@ -1252,11 +1716,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -1338,7 +1802,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: Which pool this is about; it has the pool's name.
+            description: Identifies the pool, whose name this object shares.
             type: object
             properties:
               poolRef:
@@ -1361,7 +1825,7 @@ spec:
             - poolRef
             - gatewayRef
           status:
-            description: Who carries the pool, and by which way.
+            description: The pool's active gateway and next hops.
             type: object
             properties:
               state:
@@ -1385,7 +1849,7 @@ spec:
                 - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               epoch:
-                description: 'Fencing number of the last change of owner. Allowed: a number.'
+                description: 'Fencing token of the last change of owner. Allowed: a number.'
                 type: integer
                 format: int64
               prefixes:
@@ -1431,7 +1895,7 @@ spec:
                 type: object
                 properties:
                   from:
-                    description: 'Gateway before. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
+                    description: 'Previous gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
                       63 characters at most.'
                     type: string
                     maxLength: 63
@@ -1439,15 +1903,15 @@ spec:
                     - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                       rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   to:
-                    description: 'Gateway afterwards. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by
-                      dots, 63 characters at most.'
+                    description: 'New gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
+                      63 characters at most.'
                     type: string
                     maxLength: 63
                     x-kubernetes-validations:
                     - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                       rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   at:
-                    description: 'Time of its end. Allowed: a date and time.'
+                    description: 'Time at which the move finished. Allowed: a date and time.'
                     type: string
                     format: date-time
                   cause:
@@ -1496,11 +1960,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -1510,7 +1974,7 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.spec == oldSelf.spec
-          message: bgplb writes this object by itself
+          message: this object is managed by bgplb
     subresources:
       status: {}
     additionalPrinterColumns:
@@ -1587,7 +2051,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: Which gateway this is about.
+            description: Identifies the gateway.
             type: object
             properties:
               gatewayRef:
@@ -1641,15 +2105,19 @@ spec:
                       type: string
                       maxLength: 43
                     handshake:
-                      description: 'WireGuard''s last handshake: within the last three minutes, or longer ago. Allowed: Fresh,
-                        Stale or Never.'
+                      description: 'Fresh while the WireGuard session carries traffic, Stale once it stops, Never before the
+                        first handshake. Allowed: Fresh, Stale or Never.'
                       type: string
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['Fresh', 'Stale', 'Never']
                         message: Fresh, Stale or Never
+                    lastHandshakeTime:
+                      description: 'WireGuard''s last handshake, by the gateway''s clock. Allowed: an RFC 3339 time.'
+                      type: string
+                      maxLength: 32
                     bgp:
-                      description: 'State of the private BGP session, in BIRD''s words. Allowed: ESTABLISHED and the others.'
+                      description: 'State of the private BGP session, as BIRD reports it. Allowed: ESTABLISHED and the others.'
                       type: string
                       maxLength: 32
                   required:
@@ -1689,11 +2157,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -1703,7 +2171,7 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.spec == oldSelf.spec
-          message: bgplb writes this object by itself
+          message: this object is managed by bgplb
     subresources:
       status: {}
     additionalPrinterColumns:
@@ -1726,6 +2194,10 @@ spec:
       type: string
       jsonPath: .status.conditions[?(@.type=='Ready')].reason
       priority: 1
+    - name: LastHandshake
+      type: string
+      jsonPath: .status.edges[*].lastHandshakeTime
+      priority: 1
     - name: PublicKey
       type: string
       jsonPath: .status.publicKey
@@ -1736,13 +2208,13 @@ spec:
 
 ---
 # Source: bgplb/templates/nodes.yaml
-# How gateways prove to etcd who they are. On each node with the label, a pod makes a key that never leaves it and asks for
-# a certificate; the enroller gives it one in that node's name. Agents themselves run on their hosts and have no token.
+# Issues the gateways' etcd client certificates. On each labelled node, a pod generates a key that never leaves the node
+# and submits a CSR, which the enroller signs. The agents run on the hosts and have no Kubernetes token.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: bgplb-nodes
-  labels: {app.kubernetes.io/part-of: bgplb, pod-security.kubernetes.io/enforce: privileged}  # for a folder of the host
+  labels: {app.kubernetes.io/part-of: bgplb, pod-security.kubernetes.io/enforce: privileged}  # for the hostPath volume
 ---
 # Source: bgplb/templates/orchestrators.yaml
 apiVersion: policy/v1
@@ -1758,7 +2230,7 @@ spec:
 
 ---
 # Source: bgplb/templates/access.yaml
-# Who the orchestrators are in the cluster, and what they may do there: the calls that the leader makes, and no others.
+# The orchestrators' ServiceAccount and RBAC rules, limited to the calls that the leader makes.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -1789,17 +2261,17 @@ metadata:
   name: bgplb-orchestrator
   labels: {app.kubernetes.io/part-of: bgplb}
 rules:
-  # What people state; patch is for the finalizer, which keeps an object until the edges have let go of it.
+  # Objects written by users. Patch is for the finalizer, which delays deletion until the edges have cleaned up.
   - {apiGroups: [networking.example.net], resources: [eippools, edgegateways], verbs: [list, watch, patch]}
-  # What the leader makes itself.
+  # Objects that the leader creates.
   - {apiGroups: [networking.example.net], resources: [tunnelpeers, routeadvertisements], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [networking.example.net], resources: [eippools/status, edgegateways/status, tunnelpeers/status, routeadvertisements/status], verbs: [patch]}
-  # Tenants' way out; policies need no finalizer.
+  # Egress objects, which need no finalizer.
   - {apiGroups: [networking.example.net], resources: [networkgateways, networkegresspolicies], verbs: [list, watch]}
   - {apiGroups: [networking.example.net], resources: [networkgateways/status, networkegresspolicies/status], verbs: [patch]}
-  # Labels of nodes choose gateways, those of namespaces say whose a VPC is; addresses of Services are counted.
+  # Node labels select gateways, namespace labels grant VPCs, and Services show which addresses are in use.
   - {apiGroups: [""], resources: [nodes, services, namespaces], verbs: [list, watch]}
-  # A Service is told why it has no address, and MetalLB the pool that it names: its ports and selector are out of reach.
+  # For the Waiting condition and MetalLB's annotations. The status subresource cannot change ports or selectors.
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
   # Events are kept in the namespace of the object that they are about.
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create]}
@@ -1822,9 +2294,9 @@ metadata:
 rules:
   - {apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [list, watch]}
   - {apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests/approval, certificatesigningrequests/status], verbs: [patch]}
-  # For this signer only: another one makes users of the cluster.
+  # Only this signer: others could issue credentials for the cluster itself.
   - {apiGroups: [certificates.k8s.io], resources: [signers], resourceNames: [networking.example.net/node-agent], verbs: [approve, sign]}
-  # Which nodes an EdgeGateway chooses.
+  # TunnelPeers show which nodes an EdgeGateway selects.
   - {apiGroups: [networking.example.net], resources: [tunnelpeers], verbs: [list, watch]}
 ---
 # Source: bgplb/templates/access.yaml
@@ -1863,7 +2335,7 @@ metadata:
   labels: {app.kubernetes.io/part-of: bgplb}
 rules:
   - {apiGroups: [metallb.io], resources: [ipaddresspools], verbs: [list, watch, create, patch, delete]}
-  # A pool says so when MetalLB's own speakers announce it, too.
+  # To report pools that MetalLB's speakers also announce.
   - {apiGroups: [metallb.io], resources: [l2advertisements, bgpadvertisements], verbs: [list, watch]}
 ---
 # Source: bgplb/templates/access.yaml
@@ -1901,13 +2373,17 @@ spec:
           image: "bgplb:0.1.0.dev0"
           command: [bgplb, node-agent, enrol]
           env:
+            - {name: BGPLB_API_GROUP, value: networking.example.net}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           resources:
-            requests: {cpu: 10m, memory: 80Mi}
-            limits: {memory: 200Mi}
+            limits:
+              memory: 200Mi
+            requests:
+              cpu: 10m
+              memory: 80Mi
           securityContext:
-            runAsUser: 0  # whom the folder on the host belongs to
+            runAsUser: 0  # root owns the directory on the host
             runAsGroup: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -1919,7 +2395,7 @@ spec:
           hostPath: {path: /etc/bgplb, type: DirectoryOrCreate}
 ---
 # Source: bgplb/templates/nodes.yaml
-# Out of the Secret `enroller`: root's log-in to etcd, and the authority that signs. No failover waits for it.
+# The Secret `enroller` holds etcd's root credentials and the signing CA. Failover does not depend on the enroller.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -1946,9 +2422,14 @@ spec:
         - name: enroller
           image: "bgplb:0.1.0.dev0"
           command: [bgplb, etcd, enroller, --ca-key, /etc/bgplb/ca.key]
+          env:
+            - {name: BGPLB_API_GROUP, value: networking.example.net}
           resources:
-            requests: {cpu: 10m, memory: 80Mi}
-            limits: {memory: 200Mi}
+            limits:
+              memory: 200Mi
+            requests:
+              cpu: 10m
+              memory: 80Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -1961,8 +2442,8 @@ spec:
 
 ---
 # Source: bgplb/templates/orchestrators.yaml
-# Three orchestrators in pods: orch-1, orch-2 and orch-3, each with a name, a configuration and a log-in to etcd of its
-# own, all out of the Secret `orchestrators`.
+# Three orchestrators, orch-1 to orch-3. Each takes its own configuration and etcd credentials from the Secret
+# `orchestrators`.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -1978,7 +2459,9 @@ spec:
     matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: bgplb-orchestrator, app.kubernetes.io/part-of: bgplb}
+      labels:
+        app.kubernetes.io/name: bgplb-orchestrator
+        app.kubernetes.io/part-of: bgplb
     spec:
       serviceAccountName: bgplb-orchestrator
       priorityClassName: system-cluster-critical
@@ -2002,7 +2485,7 @@ spec:
           env:
             - name: NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: BGPLB_CONFIG  # for commands that somebody types in here
+            - name: BGPLB_CONFIG  # for commands run with kubectl exec
               value: /etc/bgplb/$(NAME).yaml
           ports:
             - {name: http, containerPort: 9177}
@@ -2013,8 +2496,11 @@ spec:
             initialDelaySeconds: 10
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 100m, memory: 200Mi}
-            limits: {memory: 500Mi}
+            limits:
+              memory: 500Mi
+            requests:
+              cpu: 100m
+              memory: 200Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -2032,8 +2518,8 @@ spec:
           emptyDir: {medium: Memory}
 ---
 # Source: bgplb/templates/admission/advertisements.yaml
-# MetalLB's own announcements must leave our pools alone: its speakers would answer for addresses that the edge sends to a
-# gateway, and for some of our prefixes refuse their whole configuration. What was there before is not touched.
+# MetalLB advertisements must not select bgplb's pools: the speakers would answer for addresses that the edge routes to
+# a gateway, and some prefixes make them reject their whole configuration. Existing objects are not affected.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -2056,14 +2542,14 @@ spec:
       expression: "variables.selectors.exists(s, s.?matchLabels.orValue({}).all(k, k in variables.ours && variables.ours[k] == s.matchLabels[k]) && s.?matchExpressions.orValue([]).all(e, e.operator == 'In' ? e.key in variables.ours && variables.ours[e.key] in e.?values.orValue([]) : e.operator == 'NotIn' ? !(e.key in variables.ours && variables.ours[e.key] in e.?values.orValue([])) : (e.operator == 'Exists') == (e.key in variables.ours)))"
   validations:
     - expression: "size(variables.names) > 0 || size(variables.selectors) > 0"
-      message: "it would announce every pool, those of bgplb too; leave them out with spec.ipAddressPoolSelectors: [{matchExpressions: [{key: app.kubernetes.io/managed-by, operator: NotIn, values: [bgplb]}]}]"
+      message: "this advertisement would announce every pool, including those of bgplb; exclude them with spec.ipAddressPoolSelectors: [{matchExpressions: [{key: app.kubernetes.io/managed-by, operator: NotIn, values: [bgplb]}]}]"
       reason: Forbidden
     - expression: "!(params.metadata.name in variables.names) && !variables.selected"
-      messageExpression: "'EIPPool/' + params.metadata.name + ' is announced by bgplb; leave it out here'"
+      messageExpression: "'EIPPool/' + params.metadata.name + ' is announced by bgplb; remove it from this advertisement'"
       reason: Forbidden
 ---
 # Source: bgplb/templates/admission/pools.yaml
-# EIPPools: what one object can't tell of itself.
+# EIPPool checks that the CRD schema cannot express.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -2080,14 +2566,14 @@ spec:
       expression: "oldObject == null || object.spec.addresses != oldObject.spec.addresses"
   variables:
     - name: taken
-      expression: "params.metadata.name == object.metadata.name ? [] : params.spec.addresses.filter(b, object.spec.addresses.exists(a, cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))"
+      expression: "params.metadata.name == object.metadata.name ? [] : params.spec.addresses.filter(b, object.spec.addresses.exists(a, cidr(a).containsIP(cidr(b).ip()) || cidr(b).containsIP(cidr(a).ip())))"
   validations:
     - expression: "size(variables.taken) == 0"
       messageExpression: "'spec.addresses: a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"
       reason: Invalid
 ---
 # Source: bgplb/templates/admission/pools.yaml
-# MetalLB takes the addresses of a pool away as soon as it goes, and no finalizer brings it back.
+# Deleting a pool makes MetalLB revoke its addresses, and a finalizer cannot undo a deletion.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -2103,13 +2589,13 @@ spec:
       expression: "oldObject.?status.?addressesUsed.orValue(0)"
   validations:
     - expression: "variables.used == 0 || 'networking.example.net/delete-in-use' in oldObject.metadata.?annotations.orValue({})"
-      messageExpression: "string(variables.used) + (variables.used == 1 ? ' address' : ' addresses') + ' of this pool in use, which Services would lose at once (kubectl get services -A shows them); to delete it all the same, annotate it with networking.example.net/delete-in-use=yes'"
+      messageExpression: "string(variables.used) + (variables.used == 1 ? ' address' : ' addresses') + ' of this pool in use, which Services would lose at once (kubectl get services -A shows them); to delete it anyway, annotate it with networking.example.net/delete-in-use=yes'"
       reason: Forbidden
 ---
 # Source: bgplb/templates/admission/services.yaml
-# Services that name one of our pools: refused at once, and in words, where MetalLB would only leave them waiting.
-# Ignore: no Service waits for these policies to be right. Above some 300 pools, remove this file's first binding: the
-# API server looks at each pool for each Service that is made (a seventh of a second with a thousand).
+# Rejects, with an explanation, Services that MetalLB would leave pending. The failure policy is Ignore, so a broken
+# policy blocks no Service. Above about 300 pools, remove this file's first binding: the API server evaluates every pool
+# for each new Service (about 140 ms with a thousand pools).
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -2153,23 +2639,23 @@ spec:
       expression: "variables.serviceSelectors.exists(s, s.?matchLabels.orValue({}).all(k, variables.labels[?k].orValue('') == s.matchLabels[k] && k in variables.labels) && s.?matchExpressions.orValue([]).all(e, e.operator == 'In' ? e.key in variables.labels && variables.labels[e.key] in e.?values.orValue([]) : e.operator == 'NotIn' ? !(e.key in variables.labels && variables.labels[e.key] in e.?values.orValue([])) : (e.operator == 'Exists') == (e.key in variables.labels)))"
   validations:
     - expression: "!variables.mine || variables.wanted.all(a, isIP(a))"
-      message: "metallb.io/loadBalancerIPs: IP addresses, separated by commas"
+      message: "metallb.io/loadBalancerIPs: must be IP addresses, separated by commas"
       reason: Invalid
     - expression: "!variables.mine || size(variables.outside) == 0"
-      messageExpression: "'metallb.io/loadBalancerIPs: addresses within ' + params.spec.addresses.join(', ') + ' of EIPPool/' + params.metadata.name + ', unlike ' + variables.outside[0]"
+      messageExpression: "'metallb.io/loadBalancerIPs: must be within ' + params.spec.addresses.join(', ') + ' of EIPPool/' + params.metadata.name + '; got ' + variables.outside[0]"
       reason: Invalid
     - expression: "size(variables.reserved) == 0"
       messageExpression: "'metallb.io/loadBalancerIPs: ' + variables.reserved[0].address + ' of EIPPool/' + params.metadata.name + ' is reserved for the Service ' + variables.reserved[0].namespace + '/' + variables.reserved[0].name"
       reason: Forbidden
     - expression: "!variables.mine || (size(variables.namespaces) == 0 && size(variables.namespaceSelectors) == 0) || object.metadata.namespace in variables.namespaces || variables.namespaceSelected"
-      messageExpression: "'networking.example.net/eip-pool: namespace ' + object.metadata.namespace + ' may not use EIPPool/' + params.metadata.name + (size(variables.namespaces) > 0 ? '; allowed: ' + variables.namespaces.join(', ') : '; its labels are not those of spec.serviceAllocation.namespaceSelectors')"
+      messageExpression: "'networking.example.net/eip-pool: namespace ' + object.metadata.namespace + ' may not use EIPPool/' + params.metadata.name + (size(variables.namespaces) > 0 ? '; allowed: ' + variables.namespaces.join(', ') : '; its labels do not match spec.serviceAllocation.namespaceSelectors')"
       reason: Forbidden
     - expression: "!variables.mine || size(variables.serviceSelectors) == 0 || variables.serviceSelected"
-      messageExpression: "'networking.example.net/eip-pool: labels of the Service that EIPPool/' + params.metadata.name + ' asks for in spec.serviceAllocation.serviceSelectors'"
+      messageExpression: "'networking.example.net/eip-pool: the labels of the Service do not match spec.serviceAllocation.serviceSelectors of EIPPool/' + params.metadata.name"
       reason: Forbidden
 ---
 # Source: bgplb/templates/admission/services.yaml
-# Reserved addresses are in an IPAddressPool of their own, POOL.reserved, from which bgplb alone gives them out.
+# Reserved addresses are in a separate IPAddressPool, POOL.reserved, which Services must not name directly.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -2182,11 +2668,11 @@ spec:
       - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [services]}
   validations:
     - expression: "!object.metadata.?annotations.orValue({})[?'metallb.io/address-pool'].orValue('').endsWith('.reserved')"
-      message: "metallb.io/address-pool: not a pool of reserved addresses; a Service gets the one that is reserved for it by naming its EIPPool in networking.example.net/eip-pool"
+      message: "metallb.io/address-pool: must not name a pool of reserved addresses; to get a reserved address, name its EIPPool in networking.example.net/eip-pool"
       reason: Forbidden
 ---
 # Source: bgplb/templates/admission/services.yaml
-# Said, and not refused: kubectl prints it as a warning.
+# Warnings only: kubectl prints them, and the Service is admitted.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -2202,12 +2688,10 @@ spec:
       expression: "object.spec.?type.orValue('') == 'LoadBalancer' && 'networking.example.net/eip-pool' in object.metadata.?annotations.orValue({})"
   validations:
     - expression: "object.spec.?externalTrafficPolicy.orValue('Cluster') != 'Local'"
-      message: "spec.externalTrafficPolicy: Cluster; with Local only pods on the gateway that carries the pool are reached"
-    - expression: "has(object.spec.loadBalancerClass)"
-      message: "spec.loadBalancerClass: the class that MetalLB was started with, such as metallb.io/metallb; without it, MetalLB gives an address only if it has no class itself"
+      message: "spec.externalTrafficPolicy: should be Cluster; with Local only pods on the gateway that carries the pool are reached"
 ---
 # Source: bgplb/templates/admission/tenants.yaml
-# A namespace names only VPCs that it owns, by a label. The leader looks at that as well.
+# A policy may refer only to a VPC that its namespace owns through a label. The leader checks this too.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -2220,7 +2704,7 @@ spec:
       - {apiGroups: [networking.example.net], apiVersions: [v1alpha1], operations: [CREATE, UPDATE], resources: [networkegresspolicies]}
   validations:
     - expression: "('vpc.networking.example.net/' == '') || ('vpc.networking.example.net/' + object.spec.vpcRef) in namespaceObject.metadata.?labels.orValue({})"
-      messageExpression: "'spec.vpcRef: a VPC of namespace ' + object.metadata.namespace + ', which has no label ' + 'vpc.networking.example.net/' + object.spec.vpcRef"
+      messageExpression: "'spec.vpcRef: must be a VPC of namespace ' + object.metadata.namespace + ', which has no label ' + 'vpc.networking.example.net/' + object.spec.vpcRef"
       reason: Forbidden
 ---
 # Source: bgplb/templates/admission/advertisements.yaml

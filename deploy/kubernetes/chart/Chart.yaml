@@ -4,4 +4,4 @@ description: Public address pools, each on exactly one live gateway
 type: application
 version: 0.1.0-dev0
 appVersion: 0.1.0.dev0
-kubeVersion: ">=1.34.0-0"
+kubeVersion: ">=1.32.0-0"

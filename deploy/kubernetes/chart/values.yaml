@@ -1,7 +1,7 @@
-# The image that `make image` builds, in a registry that the nodes reach.
+# The image built by `make image`, in a registry that the nodes can pull from.
 image: bgplb:0.1.0.dev0
 
-# 3 needs the Secret `orchestrators`; use 0 if the orchestrators run on their own machines.
+# Number of orchestrator pods: 3, which needs the Secret `orchestrators`, or 0 if they run outside the cluster.
 orchestrators: 3
 
 # Issue the gateways' certificates for etcd automatically; needs the Secret `enroller`.
@@ -11,5 +11,34 @@ nodes: false
 # Must be the same as kubernetes.vpc_label of the orchestrators.
 vpcLabel: vpc.networking.example.net/
 
-# Namespace of MetalLB's controller. It must exist, also without MetalLB.
+# Namespace of MetalLB's controller. It must exist even if MetalLB is not installed.
 metallbNamespace: metallb-system
+
+# For all pods. An empty policy leaves Kubernetes' default; a secret is {name: NAME}. With `nodes`, the secrets must
+# also exist in the namespace bgplb-nodes.
+imagePullPolicy: ""
+imagePullSecrets: []
+
+# Placement of the orchestrators and the enroller.
+nodeSelector: {}
+tolerations: []
+affinity: {}
+
+# For the orchestrators.
+priorityClassName: system-cluster-critical
+podAnnotations: {}
+podLabels: {}
+resources:
+  requests: {cpu: 100m, memory: 200Mi}
+  limits: {memory: 500Mi}
+
+# For the pods that `nodes` adds.
+enrolmentResources:
+  requests: {cpu: 10m, memory: 80Mi}
+  limits: {memory: 200Mi}
+
+# Scrape the orchestrators; needs the Prometheus Operator's CRDs. `labels` must match Prometheus' podMonitorSelector.
+podMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}

@@ -1,5 +1,5 @@
 scenario: agent-asleep-through-a-move
-teaches: The old owner's agent sleeps while an operator moves the pool; awake again it lets go, and no packet is lost.
+teaches: The owner's agent is frozen during a planned move; it releases the pool when it resumes, and no packet is lost.
 steps:
   - fault: agent-freeze
     on: active

@@ -1,5 +1,5 @@
 scenario: bird-dies-on-the-active
-teaches: The active's BIRD dies, later freezes; packets still pass, so each time the pool moves before anything breaks.
+teaches: The owner's BIRD is killed, then the next owner's is frozen; forwarding continues, so both moves lose no packet.
 steps:
   - fault: bird-kill
     on: active

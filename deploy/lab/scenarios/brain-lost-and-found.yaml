@@ -1,5 +1,5 @@
 scenario: brain-lost-and-found
-teaches: First one etcd member, then the whole store and every orchestrator are gone; traffic goes on, recovery is alone.
+teaches: One etcd member fails, then all of etcd and every orchestrator; traffic continues and recovery is automatic.
 steps:
   - fault: etcd-kill
     on: etcd-leader

@@ -1,5 +1,5 @@
 scenario: clock-jumps
-teaches: The active's clock is an hour ahead, then the edge's an hour behind; who is alive and what is due, no clock says.
+teaches: The owner's clock jumps an hour ahead, then the edge's an hour back; liveness and timers ignore the wall clock.
 steps:
   - fault: clock-jump
     on: active

@@ -1,5 +1,5 @@
 scenario: cluster-lan-lost-on-the-active
-teaches: Healthy on paper, the active reaches no node behind it; its neighbour does, so the leader moves the pool.
+teaches: The owner loses the cluster LAN while its tunnel stays up; the standby still has it, so the leader moves the pool.
 steps:
   - fault: cluster-link-cut
     on: active

@@ -1,5 +1,5 @@
 scenario: cut-off-and-then-dead
-teaches: A gateway that the store can't hear any more serves on, and is missed as soon as it is really dead.
+teaches: The owner keeps serving while partitioned from etcd, and a later power cut still fails over at full speed.
 steps:
   - fault: partition
     on: active

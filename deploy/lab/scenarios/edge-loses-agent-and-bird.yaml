@@ -1,5 +1,5 @@
 scenario: edge-loses-agent-and-bird
-teaches: The edge's agent dies and returns, then its BIRD; the kernel forwards, and who sees nothing moves nothing.
+teaches: The edge's agent is killed and restarted, then its BIRD; the kernel keeps forwarding, and the pool does not move.
 steps:
   - fault: edge-agent-kill
     on: edge-1

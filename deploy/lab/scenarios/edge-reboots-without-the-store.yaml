@@ -1,5 +1,5 @@
 scenario: edge-reboots-without-the-store
-teaches: The edge boots with nobody to ask; its disk says who owns what, and the gateways call it.
+teaches: The edge reboots while etcd is down; it restores pool ownership from disk, and the gateways reconnect.
 steps:
   - fault: etcd-stop
   - fault: edge-reboot

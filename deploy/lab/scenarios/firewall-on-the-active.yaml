@@ -1,5 +1,5 @@
 scenario: firewall-on-the-active
-teaches: A firewall on the active lets no new client in; known ones go on, so the pool moves before anything breaks.
+teaches: A firewall on the owner drops new connections; the pool moves, and the established probe flow loses no packet.
 steps:
   - fault: firewall
     on: active

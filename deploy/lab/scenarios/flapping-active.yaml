@@ -1,5 +1,5 @@
 scenario: flapping-active
-teaches: The active's links go and come every two seconds for twenty; the pool leaves it once and stays away.
+teaches: The owner's links flap every 2 s for 20 s; the pool moves once and does not return.
 steps:
   - repeat: 5
     steps:

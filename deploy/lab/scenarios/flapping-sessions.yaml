@@ -1,5 +1,5 @@
 scenario: flapping-sessions
-teaches: Both gateways' sessions flap in turn while packets pass; each is back in a moment, so nothing moves.
+teaches: Both gateways' BGP sessions flap in turn while forwarding continues; each recovers quickly, so nothing moves.
 steps:
   - repeat: 2
     steps:

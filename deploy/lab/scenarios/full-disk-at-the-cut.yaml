@@ -1,5 +1,5 @@
 scenario: full-disk-at-the-cut
-teaches: The edge's disk is full and the active gateway dies; the plan is on that disk since it was armed, and is carried out.
+teaches: The owner loses power while the edge's disk is full; the failover plan was saved earlier and is still executed.
 steps:
   - fault: disk
     on: edge-1

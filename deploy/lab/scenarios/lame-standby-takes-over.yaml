@@ -1,5 +1,5 @@
 scenario: lame-standby-takes-over
-teaches: The only standby loses three packets in ten each way, and the active loses its power. A lame gateway is better than a dead one.
+teaches: The owner loses power while the only standby has 30 % loss in each direction; the degraded standby takes over.
 steps:
   - fault: loss
     on: standby

@@ -1,5 +1,5 @@
 scenario: large-packets-lost-on-the-active
-teaches: The way to the active takes small packets only. Its probes, BFD and heartbeats are fine, and no download gets through.
+teaches: The path to the owner drops large packets while small probes, BFD and heartbeats pass; the pool moves.
 steps:
   - fault: narrow-path
     on: active

@@ -1,5 +1,5 @@
 scenario: leader-killed-at-the-cut
-teaches: The leading orchestrator dies with the active gateway; the next one adopts what the edge did, once.
+teaches: The leader and the owner fail together; the next leader records the edge's failover exactly once.
 steps:
   - fault: orchestrator-kill
     on: leader

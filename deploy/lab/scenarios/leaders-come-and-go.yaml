@@ -1,5 +1,5 @@
 scenario: leaders-come-and-go
-teaches: The leading orchestrator is killed, the next one stopped, the third frozen; somebody leads, and no packet knows.
+teaches: Three leaders in turn are killed, stopped and frozen; another takes over each time, and no packet is lost.
 steps:
   - fault: orchestrator-kill
     on: leader

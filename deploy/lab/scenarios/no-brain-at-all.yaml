@@ -1,5 +1,5 @@
 scenario: no-brain-at-all
-teaches: Orchestrators and store are gone when the active dies; the plan moves the pool, and the record follows later.
+teaches: The owner loses power while etcd and all orchestrators are down; the edge fails over, and the move is recorded later.
 steps:
   - fault: orchestrators-stop
   - fault: etcd-stop

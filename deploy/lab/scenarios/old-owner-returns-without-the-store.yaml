@@ -1,5 +1,5 @@
 scenario: old-owner-returns-without-the-store
-teaches: The old owner boots while the store is gone; it has its disk and its memories, and stays silent.
+teaches: The old owner boots with stale state on disk while etcd is down, and does not reclaim the pool.
 steps:
   - fault: power-cut
     on: active

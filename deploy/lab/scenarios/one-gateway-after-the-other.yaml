@@ -1,5 +1,5 @@
 scenario: one-gateway-after-the-other
-teaches: The second failure comes when the first has just been mended; every time there is one move and no other.
+teaches: The second gateway fails just after the first has recovered; each failure causes exactly one move.
 steps:
   - fault: power-cut
     on: active

@@ -1,5 +1,5 @@
 scenario: routes-rules-and-nftables-flushed
-teaches: Somebody flushes the edge's routes, then the active's policy rules, routes and nftables; each is back at once, and nothing moves.
+teaches: The edge's routes are flushed, then the owner's rules, routes and nftables; the agents restore theirs, and nothing moves.
 steps:
   - fault: route-flush
     on: edge-1

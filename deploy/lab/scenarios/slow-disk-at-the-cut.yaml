@@ -1,5 +1,5 @@
 scenario: slow-disk-at-the-cut
-teaches: On the edge each sync takes half a second, the agent looks at everything and writes what is new, and the active gateway dies; its plan waits for no disk.
+teaches: The owner loses power while the edge saves state with 0.5 s per fsync; the failover does not wait for the disk.
 steps:
   - fault: disk
     on: edge-1

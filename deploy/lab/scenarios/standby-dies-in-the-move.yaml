@@ -1,5 +1,5 @@
 scenario: standby-dies-in-the-move
-teaches: The target of a move dies before the move is confirmed, and nobody is left; whoever returns first gets the pool.
+teaches: The target of a failover loses power too, leaving no gateway; the first one to recover gets the pool.
 steps:
   - fault: power-cut
     on: active

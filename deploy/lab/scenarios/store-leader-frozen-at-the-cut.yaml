@@ -1,5 +1,5 @@
 scenario: store-leader-frozen-at-the-cut
-teaches: Writes hang for seconds when the member that leads the store freezes; the edge does not wait for them.
+teaches: The owner loses power while a frozen etcd leader stalls writes; the edge fails over without waiting for them.
 steps:
   - fault: etcd-freeze
     on: etcd-leader

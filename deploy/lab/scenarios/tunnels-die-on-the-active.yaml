@@ -1,5 +1,5 @@
 scenario: tunnels-die-on-the-active
-teaches: The process behind the active's tunnel dies, and the interface with it, while its agent, which would make it anew, stands still.
+teaches: The owner's tunnel is destroyed while its agent is frozen and cannot recreate it; the pool fails over.
 steps:
   - fault: agent-freeze
     on: active

@@ -1,1 +1,1 @@
-"""Generated from etcd.proto, which says how; never edited by hand."""
+"""gRPC stubs generated from etcd.proto, whose header has the command. Do not edit them."""

@@ -614,6 +614,164 @@ class Maintenance:
             _registered_method=True)
 
 
+class ClusterStub:
+    """Missing associated documentation comment in .proto file."""
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.MemberList = channel.unary_unary(
+                '/etcdserverpb.Cluster/MemberList',
+                request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberListRequest.SerializeToString,
+                response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberListResponse.FromString,
+                _registered_method=True)
+        self.MemberAdd = channel.unary_unary(
+                '/etcdserverpb.Cluster/MemberAdd',
+                request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddRequest.SerializeToString,
+                response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddResponse.FromString,
+                _registered_method=True)
+        self.MemberPromote = channel.unary_unary(
+                '/etcdserverpb.Cluster/MemberPromote',
+                request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberPromoteRequest.SerializeToString,
+                response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberPromoteResponse.FromString,
+                _registered_method=True)
+
+
+class ClusterServicer:
+    """Missing associated documentation comment in .proto file."""
+
+    def MemberList(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MemberAdd(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MemberPromote(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_ClusterServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'MemberList': grpc.unary_unary_rpc_method_handler(
+                    servicer.MemberList,
+                    request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberListRequest.FromString,
+                    response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberListResponse.SerializeToString,
+            ),
+            'MemberAdd': grpc.unary_unary_rpc_method_handler(
+                    servicer.MemberAdd,
+                    request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddRequest.FromString,
+                    response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddResponse.SerializeToString,
+            ),
+            'MemberPromote': grpc.unary_unary_rpc_method_handler(
+                    servicer.MemberPromote,
+                    request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberPromoteRequest.FromString,
+                    response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberPromoteResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'etcdserverpb.Cluster', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('etcdserverpb.Cluster', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Cluster:
+    """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def MemberList(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.Cluster/MemberList',
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberListRequest.SerializeToString,
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberListResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MemberAdd(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.Cluster/MemberAdd',
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddRequest.SerializeToString,
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MemberPromote(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.Cluster/MemberPromote',
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberPromoteRequest.SerializeToString,
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberPromoteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
 class AuthStub:
     """Missing associated documentation comment in .proto file."""
 
@@ -637,6 +795,11 @@ class AuthStub:
                 '/etcdserverpb.Auth/UserAdd',
                 request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserAddRequest.SerializeToString,
                 response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserAddResponse.FromString,
+                _registered_method=True)
+        self.UserDelete = channel.unary_unary(
+                '/etcdserverpb.Auth/UserDelete',
+                request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserDeleteRequest.SerializeToString,
+                response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserDeleteResponse.FromString,
                 _registered_method=True)
         self.UserGet = channel.unary_unary(
                 '/etcdserverpb.Auth/UserGet',
@@ -667,6 +830,11 @@ class AuthStub:
                 '/etcdserverpb.Auth/RoleAdd',
                 request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleAddRequest.SerializeToString,
                 response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleAddResponse.FromString,
+                _registered_method=True)
+        self.RoleDelete = channel.unary_unary(
+                '/etcdserverpb.Auth/RoleDelete',
+                request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleDeleteRequest.SerializeToString,
+                response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleDeleteResponse.FromString,
                 _registered_method=True)
         self.RoleGet = channel.unary_unary(
                 '/etcdserverpb.Auth/RoleGet',
@@ -711,6 +879,12 @@ class AuthServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UserDelete(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UserGet(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -742,6 +916,12 @@ class AuthServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RoleAdd(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RoleDelete(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -789,6 +969,11 @@ def add_AuthServicer_to_server(servicer, server):
                     request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserAddRequest.FromString,
                     response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserAddResponse.SerializeToString,
             ),
+            'UserDelete': grpc.unary_unary_rpc_method_handler(
+                    servicer.UserDelete,
+                    request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserDeleteRequest.FromString,
+                    response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserDeleteResponse.SerializeToString,
+            ),
             'UserGet': grpc.unary_unary_rpc_method_handler(
                     servicer.UserGet,
                     request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserGetRequest.FromString,
@@ -818,6 +1003,11 @@ def add_AuthServicer_to_server(servicer, server):
                     servicer.RoleAdd,
                     request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleAddRequest.FromString,
                     response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleAddResponse.SerializeToString,
+            ),
+            'RoleDelete': grpc.unary_unary_rpc_method_handler(
+                    servicer.RoleDelete,
+                    request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleDeleteRequest.FromString,
+                    response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleDeleteResponse.SerializeToString,
             ),
             'RoleGet': grpc.unary_unary_rpc_method_handler(
                     servicer.RoleGet,
@@ -921,6 +1111,33 @@ class Auth:
             '/etcdserverpb.Auth/UserAdd',
             orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserAddRequest.SerializeToString,
             orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserAddResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UserDelete(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.Auth/UserDelete',
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserDeleteRequest.SerializeToString,
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthUserDeleteResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1083,6 +1300,33 @@ class Auth:
             '/etcdserverpb.Auth/RoleAdd',
             orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleAddRequest.SerializeToString,
             orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleAddResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RoleDelete(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.Auth/RoleDelete',
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleDeleteRequest.SerializeToString,
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.AuthRoleDeleteResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -183,6 +183,46 @@ class MaintenanceServicer(metaclass=_abc_1.ABCMeta):
 
 def add_MaintenanceServicer_to_server(servicer: MaintenanceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
+class ClusterStub:
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ClusterAsyncStub: ...
+    MemberList: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberListRequest, _etcd_pb2.MemberListResponse]
+    MemberAdd: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberAddRequest, _etcd_pb2.MemberAddResponse]
+    MemberPromote: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberPromoteRequest, _etcd_pb2.MemberPromoteResponse]
+
+@_typing.type_check_only
+class ClusterAsyncStub(ClusterStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    MemberList: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberListRequest, _etcd_pb2.MemberListResponse]  # type: ignore[assignment]
+    MemberAdd: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberAddRequest, _etcd_pb2.MemberAddResponse]  # type: ignore[assignment]
+    MemberPromote: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberPromoteRequest, _etcd_pb2.MemberPromoteResponse]  # type: ignore[assignment]
+
+class ClusterServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def MemberList(
+        self,
+        request: _etcd_pb2.MemberListRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_etcd_pb2.MemberListResponse, _abc.Awaitable[_etcd_pb2.MemberListResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def MemberAdd(
+        self,
+        request: _etcd_pb2.MemberAddRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_etcd_pb2.MemberAddResponse, _abc.Awaitable[_etcd_pb2.MemberAddResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def MemberPromote(
+        self,
+        request: _etcd_pb2.MemberPromoteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_etcd_pb2.MemberPromoteResponse, _abc.Awaitable[_etcd_pb2.MemberPromoteResponse]]: ...
+
+def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
 class AuthStub:
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -191,12 +231,14 @@ class AuthStub:
     AuthEnable: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthEnableRequest, _etcd_pb2.AuthEnableResponse]
     Authenticate: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthenticateRequest, _etcd_pb2.AuthenticateResponse]
     UserAdd: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserAddRequest, _etcd_pb2.AuthUserAddResponse]
+    UserDelete: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserDeleteRequest, _etcd_pb2.AuthUserDeleteResponse]
     UserGet: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserGetRequest, _etcd_pb2.AuthUserGetResponse]
     UserList: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserListRequest, _etcd_pb2.AuthUserListResponse]
     UserChangePassword: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserChangePasswordRequest, _etcd_pb2.AuthUserChangePasswordResponse]
     UserGrantRole: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserGrantRoleRequest, _etcd_pb2.AuthUserGrantRoleResponse]
     UserRevokeRole: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserRevokeRoleRequest, _etcd_pb2.AuthUserRevokeRoleResponse]
     RoleAdd: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleAddRequest, _etcd_pb2.AuthRoleAddResponse]
+    RoleDelete: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleDeleteRequest, _etcd_pb2.AuthRoleDeleteResponse]
     RoleGet: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleGetRequest, _etcd_pb2.AuthRoleGetResponse]
     RoleList: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleListRequest, _etcd_pb2.AuthRoleListResponse]
     RoleGrantPermission: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleGrantPermissionRequest, _etcd_pb2.AuthRoleGrantPermissionResponse]
@@ -208,12 +250,14 @@ class AuthAsyncStub(AuthStub):
     AuthEnable: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthEnableRequest, _etcd_pb2.AuthEnableResponse]  # type: ignore[assignment]
     Authenticate: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthenticateRequest, _etcd_pb2.AuthenticateResponse]  # type: ignore[assignment]
     UserAdd: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserAddRequest, _etcd_pb2.AuthUserAddResponse]  # type: ignore[assignment]
+    UserDelete: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserDeleteRequest, _etcd_pb2.AuthUserDeleteResponse]  # type: ignore[assignment]
     UserGet: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserGetRequest, _etcd_pb2.AuthUserGetResponse]  # type: ignore[assignment]
     UserList: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserListRequest, _etcd_pb2.AuthUserListResponse]  # type: ignore[assignment]
     UserChangePassword: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserChangePasswordRequest, _etcd_pb2.AuthUserChangePasswordResponse]  # type: ignore[assignment]
     UserGrantRole: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserGrantRoleRequest, _etcd_pb2.AuthUserGrantRoleResponse]  # type: ignore[assignment]
     UserRevokeRole: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthUserRevokeRoleRequest, _etcd_pb2.AuthUserRevokeRoleResponse]  # type: ignore[assignment]
     RoleAdd: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleAddRequest, _etcd_pb2.AuthRoleAddResponse]  # type: ignore[assignment]
+    RoleDelete: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleDeleteRequest, _etcd_pb2.AuthRoleDeleteResponse]  # type: ignore[assignment]
     RoleGet: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleGetRequest, _etcd_pb2.AuthRoleGetResponse]  # type: ignore[assignment]
     RoleList: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleListRequest, _etcd_pb2.AuthRoleListResponse]  # type: ignore[assignment]
     RoleGrantPermission: _aio.UnaryUnaryMultiCallable[_etcd_pb2.AuthRoleGrantPermissionRequest, _etcd_pb2.AuthRoleGrantPermissionResponse]  # type: ignore[assignment]
@@ -240,6 +284,13 @@ class AuthServicer(metaclass=_abc_1.ABCMeta):
         request: _etcd_pb2.AuthUserAddRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_etcd_pb2.AuthUserAddResponse, _abc.Awaitable[_etcd_pb2.AuthUserAddResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def UserDelete(
+        self,
+        request: _etcd_pb2.AuthUserDeleteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_etcd_pb2.AuthUserDeleteResponse, _abc.Awaitable[_etcd_pb2.AuthUserDeleteResponse]]: ...
 
     @_abc_1.abstractmethod
     def UserGet(
@@ -282,6 +333,13 @@ class AuthServicer(metaclass=_abc_1.ABCMeta):
         request: _etcd_pb2.AuthRoleAddRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_etcd_pb2.AuthRoleAddResponse, _abc.Awaitable[_etcd_pb2.AuthRoleAddResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RoleDelete(
+        self,
+        request: _etcd_pb2.AuthRoleDeleteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_etcd_pb2.AuthRoleDeleteResponse, _abc.Awaitable[_etcd_pb2.AuthRoleDeleteResponse]]: ...
 
     @_abc_1.abstractmethod
     def RoleGet(

@@ -15,11 +15,6 @@ WAYS = [(version, login) for version in ("packaged", "newer") for login in ("pas
 Client = Callable[[str], EtcdStore]
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """The first test may have to wait until the newer etcd is built, which is not its own time."""
-    item.add_marker(pytest.mark.timeout(120, func_only=True))
-
-
 def guarded(folder: Path, version: str, login: Login) -> Iterator[Guarded]:
     """A store with users and roles, and access control still off."""
     if version == "packaged":
@@ -32,7 +27,11 @@ def guarded(folder: Path, version: str, login: Login) -> Iterator[Guarded]:
         made.cluster.close()
 
 
-@pytest.fixture(scope="session", params=WAYS, ids=lambda way: f"{way[0]} etcd, {way[1]}")
+@pytest.fixture(
+    scope="session",
+    params=[pytest.param(way, marks=pytest.mark.system if way[0] == "newer" else ()) for way in WAYS],
+    ids=lambda way: f"{way[0]} etcd, {way[1]}",
+)
 def shut(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
     """Access control is on; tests write below names of their own and leave users and roles as they are."""
     version, login = request.param

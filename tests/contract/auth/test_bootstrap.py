@@ -6,9 +6,9 @@ import pytest
 
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.auth import Access, Allow, GiveRole, Range, agent, below, operator
+from orchestrator.store.connect import read_tls
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.keys import Keys
-from orchestrator.store.opening import read_tls
 from orchestrator.store.port import Refused
 from tests.contract.auth.guarded import PEOPLE, USERS, Guarded, section_of
 
@@ -25,7 +25,7 @@ async def access_of(store: Guarded) -> EtcdAuth:
 def test_a_second_run_finds_nothing_to_do(unguarded: Guarded) -> None:
     first = unguarded.bootstrap(*PEOPLE, "--enable")
     for user in USERS:
-        assert f"user {user}: made" in first
+        assert f"user {user}: created" in first
     assert "role bgplb-node-gw-a: may read and write /bgplb/v1/observed/node/gw-a/*" in first
     assert first.index("access control: on") > first.index("user root: has role root")
     assert all(password not in first for password in unguarded.passwords.values())
@@ -35,7 +35,7 @@ def test_a_second_run_finds_nothing_to_do(unguarded: Guarded) -> None:
 def test_a_later_run_adds_one_and_leaves_the_others(unguarded: Guarded) -> None:
     unguarded.bootstrap("--edge", "edge-1", "--enable")
     second = unguarded.bootstrap("--edge", "edge-2")
-    assert "user bgplb-edge-edge-2: made" in second
+    assert "user bgplb-edge-edge-2: created" in second
     assert "edge-1" not in second
 
 
@@ -55,8 +55,8 @@ async def test_what_somebody_widened_is_narrowed_again(unguarded: Guarded) -> No
             await access.do(change, {})
         assert (await access.read()).roles[role] != before.roles[role]
         said = unguarded.bootstrap(*PEOPLE)
-        assert f"role {role}: may no longer touch /bgplb/v1/machines/*" in said
-        assert f"user {user}: has role bgplb-orchestrator no more" in said
+        assert f"role {role}: may no longer access /bgplb/v1/machines/*" in said
+        assert f"user {user}: no longer has role bgplb-orchestrator" in said
         assert await access.read() == before
     finally:
         await access.close()

@@ -35,14 +35,14 @@ def test_our_certificate_has_ended(store: Guarded, tmp_path: Path) -> None:
     yesterday = datetime.now(UTC) - timedelta(days=1)
     store.certify(USER, not_after=yesterday)
     line = said(store, tmp_path)
-    assert f"our certificate {store.folder}/{USER}.pem ended on {yesterday:%Y-%m-%d}: issue a new one" in line
+    assert f"our certificate {store.folder}/{USER}.pem expired on {yesterday:%Y-%m-%d}: issue a new one" in line
     store.certify(USER)
 
 
 def test_the_authority_is_another_one(store: Guarded, tmp_path: Path) -> None:
     trustme.CA().cert_pem.write_to_path(tmp_path / "other.pem")
     line = said(store, tmp_path, ca=str(tmp_path / "other.pem"))
-    assert "its certificate is not to be trusted" in line and f"is {tmp_path}/other.pem the CA that signed it?" in line
+    assert "its certificate is not trusted" in line and f"is {tmp_path}/other.pem the CA that signed it?" in line
 
 
 def test_our_certificate_is_of_another_authority(store: Guarded, tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ def test_our_certificate_is_of_another_authority(store: Guarded, tmp_path: Path)
     (tmp_path / "other.key").touch(mode=0o600)
     leaf.private_key_pem.write_to_path(tmp_path / "other.key")
     line = said(store, tmp_path, cert=str(tmp_path / "other.pem"), key=str(tmp_path / "other.key"))
-    assert f"it does not take our certificate {tmp_path}/other.pem: was it signed by" in line
+    assert f"it rejects our certificate {tmp_path}/other.pem: was it signed by" in line
 
 
 def test_plain_http_where_tls_is_spoken(store: Guarded, tmp_path: Path) -> None:

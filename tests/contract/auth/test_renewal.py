@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from orchestrator.daemon.clock import BootClock
+from orchestrator.store.connect import read_login
 from orchestrator.store.election import ROLE
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.keys import Keys
-from orchestrator.store.opening import read_login
 from orchestrator.store.port import StoreError
 from tests.contract.auth.guarded import PEOPLE, Guarded, section_of
 from tests.contract.auth.test_daemons import Orchestrators

@@ -131,7 +131,7 @@ async def test_what_roles_do_not_cover(client: Client) -> None:
     await node.put(KEYS.heartbeat("node", "gw-a"), b"{}", lease)
     with pytest.raises(Refused, match="permission denied"):
         await edge.put(own, b"{}", lease)
-    if (await edge.status()).version.startswith("3.4."):
+    if (await edge.status()).version.startswith(("3.4.", "3.5.16")):  # Debian 12 and 13
         assert await edge.keepalive(lease) > 0
         assert (await edge.txn([], [Put(own, b"{}", lease)])).succeeded
         with pytest.raises(Refused, match="permission denied"):

@@ -10,7 +10,7 @@ import pytest
 from birdctl.apply import Applier
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
-from dataplane.host.wholefile import write_for_bird
+from dataplane.host.atomic_file import write_for_bird
 from tests.contract.bird.gateways import FakeGateway, Gateway, LoopClock, RealGateway, until_seen, until_up
 from tests.contract.bird.pair import GATEWAY_SESSION, PROBES, Pair, missing
 

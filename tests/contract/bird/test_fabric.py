@@ -8,8 +8,8 @@ from ipaddress import IPv4Address, ip_address, ip_network
 from pathlib import Path
 
 import pytest
-from bgplb_lab import egress
-from bgplb_lab.tenants import LOCATOR, ROUTER_ASN, ROUTER_NAME, SEGMENTS
+from bgplb_lab.egress import demo as egress
+from bgplb_lab.egress.tenants import LOCATOR, ROUTER_ASN, ROUTER_NAME, SEGMENTS
 
 from birdctl.render import (
     Announcements,

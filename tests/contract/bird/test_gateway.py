@@ -14,7 +14,7 @@ from birdctl.errors import BirdRefused, BirdTimeout, BirdUnreachable, BirdUnsett
 from birdctl.protocol import Reply
 from birdctl.render import Announcements, PoolAnnouncement
 from birdctl.replies import Code
-from dataplane.host.wholefile import write_for_bird
+from dataplane.host.atomic_file import write_for_bird
 from tests.contract.bird.gateways import FakeGateway, Gateway, LoopClock, same_moment, until_seen, until_up
 from tests.contract.bird.pair import GATEWAY_SESSION, POOL_4, POOL_6, POOL_B, PROBES
 
@@ -286,7 +286,7 @@ async def test_enable_and_disable_say_what_they_changed(applier: Applier, bird: 
 
 async def test_show(bird: Bird, applier: Applier) -> None:
     status = await bird.status()
-    assert status.version.startswith("2.")
+    assert status.version.startswith(("2.", "3."))
     assert status.router_id == "10.77.0.1"
     assert status.process
     assert status.last_reconfiguration

@@ -13,8 +13,8 @@ from birdctl.client import BirdClient
 from birdctl.commands import BfdSession, Bird
 from birdctl.render import Announcements, PoolAnnouncement, edge_text, gateway_text
 from dataplane.diff import DeleteAddress
+from dataplane.host.atomic_file import write_for_bird
 from dataplane.host.namespace import entered
-from dataplane.host.wholefile import write_for_bird
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
 from tests.contract.bird.gateways import LoopClock, RealGateway, same_moment, until_seen, until_up
@@ -150,7 +150,7 @@ async def test_the_edge_grows_a_pool_and_a_session_without_losing_one(pair: Pair
     )
     for sessions in ((fewer,), (session, other), (session,)):
         assert (await applier.configure(edge_text(replace(config, sessions=sessions)))).changed
-        assert await until_up(edge, EDGE_SESSION) == before
+        assert same_moment(await until_up(edge, EDGE_SESSION), before)
 
 
 async def test_a_changed_accept_list_takes_what_was_refused_before(
@@ -174,7 +174,7 @@ async def test_a_changed_accept_list_takes_what_was_refused_before(
     await until_seen(real, {*PROBES, POOL_4, POOL_6})
     await on_edge.configure(edge_text(replace(config, sessions=(replace(session, accept=PROBES),))))
     await until_seen(real, set(PROBES), {POOL_4, POOL_6})
-    assert await until_up(edge, EDGE_SESSION) == before
+    assert same_moment(await until_up(edge, EDGE_SESSION), before)
 
 
 OPERATOR = """\
@@ -251,11 +251,11 @@ async def test_a_changed_hold_time_is_the_only_thing_that_drops_the_session(
     bird = Bird(BirdClient(real.socket_path, timeout_s=10))
     before = await until_up(bird, GATEWAY_SESSION)
     await applier.configure(gateway_text(replace(pair.gateway_config(), local_include=None)))
-    assert await until_up(bird, GATEWAY_SESSION) == before
+    assert same_moment(await until_up(bird, GATEWAY_SESSION), before)
     await applier.configure(gateway_text(replace(pair.gateway_config(), hold_time_s=20)))
     async with asyncio.timeout(START_S):
         while True:
-            if await until_up(bird, GATEWAY_SESSION) != before:
+            if not same_moment(await until_up(bird, GATEWAY_SESSION), before):
                 break
             await asyncio.sleep(0.05)
     await until_seen(real, set(PROBES))

@@ -104,7 +104,7 @@ class FakeKernel:
 
     def _add_route(self, route: Route) -> None:
         if any(other.key == route.key for other in self.state.routes):
-            raise Conflict((f"route {route.prefix} in table {route.table} was made by somebody else",))
+            raise Conflict((f"route {route.prefix} in table {route.table} belongs to another program",))
         self._put_route(route, AddRoute(route))
 
     def _put_route(self, route: Route, op: Op) -> None:
@@ -134,7 +134,7 @@ class FakeWireGuard:
         key = read_private_key(private_key_file)
         link = next((link for link in self._kernel.state.links if link.name == name), None)
         if link is not None and not link.ours:
-            raise Conflict((f"interface {name} exists but is not ours",))
+            raise Conflict((f"interface {name} exists but is not managed by bgplb",))
         wanted = Link(name, "wireguard", mtu, alias)
         if link is None:
             await self._kernel.apply([CreateLink(wanted)])

@@ -12,8 +12,8 @@ from dataplane.host.namespace import entered
 from dataplane.kernel import LinuxKernel
 from dataplane.model import LAST_RULES, KernelState
 from dataplane.probe.responder import ProbeNamespace
-from orchestrator.agents import node_state as project
-from orchestrator.agents.node_state import NodeState
+from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.fakes import base
 from tests.agents.node_world import node_pool
@@ -131,7 +131,7 @@ async def circle(make_namespace: Callable[[], str]) -> AsyncIterator[Circle]:
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
     )
     state = NodeState(base("node", "gw-a", POOLS), {"web": node_pool(True, 1, POOLS)})
-    wanted = project.kernel_state(config, state, ProbeNamespace(), False)
+    wanted = node_state.kernel_state(config, state, ProbeNamespace(host_device="lo"), False)
     kernel = LinuxKernel.of(gateway)
     made = Circle(names["client"], gateway, kernel, replace(wanted, links=frozenset(), addresses=frozenset()))
     for address in USED.values():  # the neighbours have to find each other first

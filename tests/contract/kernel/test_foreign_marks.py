@@ -9,7 +9,7 @@ from dataplane.host.programs import path_of
 from dataplane.kernel import LinuxKernel
 from dataplane.nft.foreign import Ours
 from dataplane.nft.rules import GatewayRules, MarkedTunnel
-from orchestrator.agents.preconditions import foreign_marks
+from orchestrator.agents.node.preconditions import foreign_marks
 from tests.contract.kernel.conftest import ip, need
 
 MARK, MASK, DEVICE = 0x0100_0000, 0xFF00_0000, "bgplb-e0"
@@ -42,7 +42,7 @@ async def found_in(namespace: str, *rules: str, hook: str = "prerouting", more: 
 
 
 COPIES = "copies the connection mark to requests too"
-GIVES = "gives connections a mark that is ours"
+GIVES = "sets a connection mark that bgplb uses"
 IN_THE_WAY = {
     "meta mark set ct mark": COPIES,
     "ct mark != 0 counter meta mark set ct mark": COPIES,
@@ -96,7 +96,7 @@ async def test_the_command_that_is_named_removes_it_and_nothing_else(namespace: 
         (rule,) = await kernel.nft.in_the_way(OURS)
         assert foreign_marks(OURS, (), (rule,)).detail.startswith(
             f"rule {rule.handle} of chain pre in nft table inet old {COPIES}: "
-            f"nft delete rule inet old pre handle {rule.handle}; or give marks.mask, now 0xff000000, other bits"
+            f"nft delete rule inet old pre handle {rule.handle}; or change marks.mask (now 0xff000000) to other bits"
         )
         nft(namespace, *rule.removal.split()[1:])
         assert await kernel.nft.in_the_way(OURS) == ()
@@ -120,7 +120,7 @@ async def test_a_foreign_policy_rule_on_our_mark_is_named_and_ours_is_not(namesp
     named = foreign_marks(OURS, rules, ())
     assert not named.ok
     assert [part for part in named.detail.split("; ") if part.startswith("ip rule")] == [
-        "ip rule 900 (fwmark 0x1000000/0xff000000 to table 100) is not ours and takes packets with our mark: " + command
+        "ip rule 900 (fwmark 0x1000000/0xff000000 to table 100) is foreign and matches bgplb's mark: " + command
         for command in ("ip rule del priority 900", "ip -6 rule del priority 900")
     ]
     assert foreign_marks(OURS, [rule for rule in rules if rule.priority != 900], ()).ok

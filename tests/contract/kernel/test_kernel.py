@@ -161,7 +161,7 @@ async def test_a_foreign_route_in_our_place_is_refused_and_stays(subject: Subjec
 
 
 async def test_a_foreign_interface_of_our_name_is_named(subject: Subject) -> None:
-    with pytest.raises(Conflict, match="interface eth9 exists but is not ours"):
+    with pytest.raises(Conflict, match="interface eth9 exists but is not managed by bgplb"):
         await converge(subject.kernel, KernelState(links=frozenset({Link("eth9", "veth", 1400, "bgplb:x")})), TABLES)
     assert FOREIGN_LINK in (await subject.kernel.read(TABLES)).links
 

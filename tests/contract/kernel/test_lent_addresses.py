@@ -12,7 +12,7 @@ import pytest
 from dataplane.host.namespace import entered
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
-from orchestrator.agents.permit import MARGIN_S
+from orchestrator.agents.node.self_fencing import MARGIN_S
 from tests.contract.kernel.conftest import ip, need, wire
 
 LENT = Address("tunnel0", "10.77.0.1/31")

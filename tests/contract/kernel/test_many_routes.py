@@ -40,7 +40,7 @@ async def test_a_thousand_are_added_turned_and_taken_away(netlink: Netlink) -> N
 
 async def test_one_that_fails_is_named_and_the_others_are_done(netlink: Netlink, namespace: str) -> None:
     ip("-n", namespace, "route", "add", PREFIXES[500], "dev", "left", "proto", "4")
-    with pytest.raises(Conflict, match=r"198\.18\.1\.244/32 in table 254 was made by somebody else"):
+    with pytest.raises(Conflict, match=r"198\.18\.1\.244/32 in table 254 belongs to another program"):
         await netlink.change_routes([AddRoute(Route(prefix, TABLE_MAIN, "left")) for prefix in PREFIXES])
     assert set(await ours(netlink)) == set(PREFIXES) - {PREFIXES[500]}
     mixed = [

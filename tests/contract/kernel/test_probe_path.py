@@ -95,12 +95,12 @@ async def test_the_prober_says_passing_then_failing_then_passing(path: TunnelPat
         await eventually(lambda: prober.evaluate().full_size == "passing", "a full-size answer")
         ip("-n", path.gateway, "link", "set", "u0", "down")
         cut = clock.now()
-        await eventually(lambda: prober.evaluate().word == "failing", "failing after the cut")
+        await eventually(lambda: told[-1].word == "failing", "failing after the cut")
         last = prober.evaluate().judgement.last_answered_s
         assert last is not None and last <= cut + 0.5
         ip("-n", path.gateway, "link", "set", "u0", "up")
         ip("-n", path.gateway, "route", "replace", "default", "via", "203.0.113.5")
-        await eventually(lambda: prober.evaluate().word == "passing", "passing after the repair", 20)
+        await eventually(lambda: told[-1].word == "passing", "passing after the repair", 20)
         words = [state.word for state in told if state.word in ("passing", "failing")]
         assert [word for word, before in zip(words, [None, *words], strict=False) if word != before] == [
             "passing",

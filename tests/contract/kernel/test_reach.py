@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from dataplane.probe.icmp import EchoSocket
-from dataplane.probe.reach import Reach
+from dataplane.probe.lan import Reach
 from orchestrator.daemon.clock import BootClock
 from tests.contract.kernel.conftest import eventually, ip
 

@@ -13,8 +13,8 @@ from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
 from dataplane.host.readable import Readable
 from dataplane.probe.icmp import EchoSocket
+from dataplane.probe.lan import Reach
 from dataplane.probe.prober import Prober
-from dataplane.probe.reach import Reach
 from dataplane.rtnetlink.events import RouteEvents
 from orchestrator.daemon.clock import BootClock
 from tests.contract.kernel.conftest import eventually, inside

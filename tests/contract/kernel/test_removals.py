@@ -11,8 +11,8 @@ from dataplane.model import Address, KernelState, Link, Route, Rule
 from dataplane.nft.rules import EdgeRules
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.removals import Removal, Removals
-from orchestrator.agents import node_state as project
-from orchestrator.agents.node_state import NodeState
+from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.fakes import base
 from tests.contract.kernel.conftest import eventually, inside, ip, need, wire
@@ -94,7 +94,7 @@ async def test_after_a_flush_of_all_routes_the_edge_is_reached_again(bench: Benc
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
     )
-    wanted = replace(project.kernel_state(config, NodeState(told), ProbeNamespace(), False), links=WANTED.links)
+    wanted = replace(node_state.kernel_state(config, NodeState(told), ProbeNamespace(), False), links=WANTED.links)
     await bench.kernel.put_back(wanted, [254, TABLE])
     bench.run("ip", "route", "flush", "table", "main")
     bench.run("ip", "-6", "route", "flush", "table", "main")

@@ -14,7 +14,13 @@ from tests.contract.kernel.conftest import ip, need
 
 SEGMENTS = "fcbb:bb00::/32"
 RULES: dict[str, SessionRules | GatewayEgressRules | ComputeEgressRules] = {
-    "pools": SessionRules("lan0", (Kept("192.0.2.0/26", "10.10.0.200"), Kept("2001:db8:2::/64", "fd10::200"))),
+    "pools": SessionRules(
+        "lan0",
+        (Kept("192.0.2.0/26", "10.10.0.200"), Kept("2001:db8:2::/64", "fd10::200")),
+        0xFF000000,
+        ("10.10.0.11", "fd10::11"),
+        (("10.10.0.200", "10.244.1.10"),),
+    ),
     "a gateway of tenants": GatewayEgressRules(
         "fab0",
         ("bgplb-e0", "bgplb-e1"),

@@ -5,7 +5,7 @@ import sys
 import time
 
 from dataplane.host.programs import run
-from dataplane.nft.silence import _GONE, ruleset
+from dataplane.nft.silence import _DELETE_TABLE, ruleset
 from tests.contract.kernel.conftest import inside, ip, need, wire
 
 KNOCK = "import socket, sys; s = socket.socket(); s.settimeout(0.3); print(s.connect_ex((sys.argv[1], 9)))"
@@ -34,7 +34,7 @@ async def test_nothing_passes_until_the_time_is_over(namespace: str) -> None:
         while not answers(namespace, "192.0.2.2"):
             assert time.monotonic() - began < 10, "it never ended"
         assert time.monotonic() - began > 1.0
-        await run("nft", "-f", "-", stdin=_GONE, namespace=namespace)
+        await run("nft", "-f", "-", stdin=_DELETE_TABLE, namespace=namespace)
         assert "bgplb" not in inside(namespace, "nft", "list", "ruleset").stdout
     finally:
         ip("netns", "del", other)

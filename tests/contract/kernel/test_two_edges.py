@@ -12,8 +12,8 @@ from dataplane.host.namespace import entered
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
 from dataplane.probe.responder import ProbeNamespace
-from orchestrator.agents import node_state as project
-from orchestrator.agents.node_state import MARK_RULE, SOURCE_RULE, NodeState
+from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node.state import MARK_RULE, SOURCE_RULE, NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.fakes import EDGES, base
 from tests.agents.node_world import node_pool
@@ -36,8 +36,8 @@ class Gateway:
         """What the agent would make but for the tunnels, which are plain wires here."""
         told = base("node", "gw-a", (POOL,), edges=EDGES)
         state = NodeState(told, {"web": node_pool(True, 1, (POOL,))})
-        whole = project.kernel_state(self.config, state, ProbeNamespace(), False, silent)
-        rules = project.nft_table(self.config, told, ProbeNamespace())
+        whole = node_state.kernel_state(self.config, state, ProbeNamespace(host_device="lo"), False, silent)
+        rules = node_state.nft_table(self.config, told, ProbeNamespace())
         return replace(whole, links=frozenset(), addresses=frozenset(), nft=rules)
 
     async def make(self, wanted: KernelState) -> None:

@@ -177,7 +177,7 @@ async def test_a_foreign_interface_of_the_name_is_a_conflict(subject: Subject, k
     else:
         assert subject.namespace is not None
         ip("-n", subject.namespace, "tuntap", "add", "dev", subject.device, "mode", "tun")
-    with pytest.raises(Conflict, match=f"interface {subject.device} exists but is not ours"):
+    with pytest.raises(Conflict, match=f"interface {subject.device} exists but is not managed by bgplb"):
         await subject.wireguard.ensure_device(subject.device, key_file, 51820, 1280, ALIAS)
     assert not next(link for link in (await subject.kernel.read([])).links if link.name == subject.device).ours
 
@@ -251,14 +251,14 @@ async def test_a_frozen_program_is_a_timeout_and_not_a_no(
     try:
         for _ in range(2):
             began = time.monotonic()
-            with pytest.raises(KernelTimeout, match="read back"):
+            with pytest.raises(KernelTimeout, match="may still have been applied"):
                 await wireguard.read(name)
             took_s.append(time.monotonic() - began)
     finally:
         os.kill(process, signal.SIGCONT)
     assert took_s[1] < 0.75 * took_s[0], "who was silent is not waited for that long again"
     assert (await wireguard.read(name)).listen_port == 51820
-    assert wireguard._controls[name]._patience_s == wireguard._deadline_s, "until it answers"
+    assert wireguard._controls[name]._timeout_s == wireguard._deadline_s, "until it answers"
 
 
 async def test_a_start_that_died_before_the_alias_is_taken_up(

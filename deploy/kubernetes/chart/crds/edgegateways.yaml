@@ -35,7 +35,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: Edges and gateways.
+            description: A group of gateways, and the edge servers that they connect to.
             type: object
             properties:
               edges:
@@ -84,7 +84,7 @@ spec:
                   message: a list of 1 to 64 edges, each with name, endpoint and asn
               gateways:
                 description: 'Names of the gateways (`name` in their configuration) that may carry the pools. Allowed: a list
-                  of 1 to 255 names.'
+                  of up to 255 names.'
                 type: array
                 maxItems: 255
                 x-kubernetes-list-type: set
@@ -94,9 +94,6 @@ spec:
                   x-kubernetes-validations:
                   - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
-                x-kubernetes-validations:
-                - rule: size(self) >= 1
-                  message: a list of 1 to 255 names
               gatewayASN:
                 description: 'AS number of all gateways in the private BGP. Allowed: 1 to 4294967294, but not 23456 or 65535
                   (RFC 6793, RFC 7300).'
@@ -150,8 +147,8 @@ spec:
                     - rule: self >= 1024 && self <= 65280
                       message: 1024 to 65280
                   ipv4:
-                    description: 'IPv4 range for the tunnels: a /24 per gateway, with a /31 per edge. Allowed: a text: an
-                      IPv4 prefix such as 10.77.0.0/16. Default: 10.77.0.0/16.'
+                    description: 'IPv4 range for the tunnels: a /24 per gateway, with a /31 per edge. Allowed: an IPv4 prefix
+                      such as 10.77.0.0/16. Default: 10.77.0.0/16.'
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
@@ -162,9 +159,39 @@ spec:
                         == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16'''
                       rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                         >= 0 && cidr(self).prefixLength() <= 16))
+                    - message: routable
+                      messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                        && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not
+                        (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                        && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback
+                        and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
+                        && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                        && cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ff00::/8 is not (multicast)''
+                        : ''routable'''
+                      rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                        ]*''))))'
                   ipv6:
-                    description: 'IPv6 range for the tunnels: a /64 per gateway, with a /127 per edge. Allowed: a text: an
-                      IPv6 prefix such as fd77::/48. Default: fd77::/48.'
+                    description: 'IPv6 range for the tunnels: a /64 per gateway, with a /127 per edge. Allowed: an IPv6 prefix
+                      such as fd77::/48. Default: fd77::/48.'
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
@@ -175,13 +202,43 @@ spec:
                         == 4 ? 32 : 128]) : ''an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48'''
                       rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                         >= 0 && cidr(self).prefixLength() <= 48))
+                    - message: routable
+                      messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                        && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not
+                        (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                        && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback
+                        and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
+                        && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                        && cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ff00::/8 is not (multicast)''
+                        : ''routable'''
+                      rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                        ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                        ]*''))))'
                   probe:
                     description: 'Addresses of the probes. Allowed: a mapping with ipv4 and ipv6.'
                     type: object
                     properties:
                       ipv4:
-                        description: 'IPv4 range for the probe addresses, one per gateway. Allowed: a text: an IPv4 prefix
-                          such as 10.78.0.0/24. Default: 10.78.0.0/24.'
+                        description: 'IPv4 range for the probe addresses, one per gateway. Allowed: an IPv4 prefix such as
+                          10.78.0.0/24. Default: 10.78.0.0/24.'
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
@@ -193,9 +250,39 @@ spec:
                             as 10.78.0.0/24'''
                           rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                             >= 0 && cidr(self).prefixLength() <= 24))
+                        - message: routable
+                          messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                            && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
+                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8
+                            is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                            && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified,
+                            loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                            && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not
+                            (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                          rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                            ]*''))))'
                       ipv6:
-                        description: 'IPv6 range for the probe addresses, one per gateway. Allowed: a text: an IPv6 prefix
-                          such as fd78::/64. Default: fd78::/64.'
+                        description: 'IPv6 range for the probe addresses, one per gateway. Allowed: an IPv6 prefix such as
+                          fd78::/64. Default: fd78::/64.'
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
@@ -206,31 +293,72 @@ spec:
                             == 4 ? 32 : 128]) : ''an IPv6 prefix of /64 or shorter without host bits, such as fd78::/64'''
                           rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                             >= 0 && cidr(self).prefixLength() <= 64))
+                        - message: routable
+                          messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                            && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
+                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8
+                            is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                            && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified,
+                            loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                            && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not
+                            (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                            ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                          rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                            ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                            ]*''))))'
                 x-kubernetes-validations:
                 - fieldPath: .probe.ipv4
                   messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
                   rule: '!(has(self.ipv4) && has(self.probe) && has(self.probe.ipv4) && isCIDR(self.ipv4) && isCIDR(self.probe.ipv4)
-                    && (cidr(self.ipv4).containsCIDR(self.probe.ipv4) || cidr(self.probe.ipv4).containsCIDR(self.ipv4)))'
+                    && ((cidr(self.ipv4).containsIP(cidr(self.probe.ipv4).ip()) && cidr(self.ipv4).prefixLength() <= cidr(self.probe.ipv4).prefixLength())
+                    || (cidr(self.probe.ipv4).containsIP(cidr(self.ipv4).ip()) && cidr(self.probe.ipv4).prefixLength() <=
+                    cidr(self.ipv4).prefixLength())))'
                 - fieldPath: .probe.ipv4
                   messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
                   rule: '!(has(self.ipv4) && !(has(self.probe) && has(self.probe.ipv4)) && isCIDR(self.ipv4) && isCIDR(''10.78.0.0/24'')
-                    && (cidr(self.ipv4).containsCIDR(''10.78.0.0/24'') || cidr(''10.78.0.0/24'').containsCIDR(self.ipv4)))'
+                    && ((cidr(self.ipv4).containsIP(cidr(''10.78.0.0/24'').ip()) && cidr(self.ipv4).prefixLength() <= cidr(''10.78.0.0/24'').prefixLength())
+                    || (cidr(''10.78.0.0/24'').containsIP(cidr(self.ipv4).ip()) && cidr(''10.78.0.0/24'').prefixLength() <=
+                    cidr(self.ipv4).prefixLength())))'
                 - fieldPath: .probe.ipv4
                   messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + ''10.77.0.0/16'''
                   rule: '!(!has(self.ipv4) && has(self.probe) && has(self.probe.ipv4) && isCIDR(''10.77.0.0/16'') && isCIDR(self.probe.ipv4)
-                    && (cidr(''10.77.0.0/16'').containsCIDR(self.probe.ipv4) || cidr(self.probe.ipv4).containsCIDR(''10.77.0.0/16'')))'
+                    && ((cidr(''10.77.0.0/16'').containsIP(cidr(self.probe.ipv4).ip()) && cidr(''10.77.0.0/16'').prefixLength()
+                    <= cidr(self.probe.ipv4).prefixLength()) || (cidr(self.probe.ipv4).containsIP(cidr(''10.77.0.0/16'').ip())
+                    && cidr(self.probe.ipv4).prefixLength() <= cidr(''10.77.0.0/16'').prefixLength())))'
                 - fieldPath: .probe.ipv6
                   messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
                   rule: '!(has(self.ipv6) && has(self.probe) && has(self.probe.ipv6) && isCIDR(self.ipv6) && isCIDR(self.probe.ipv6)
-                    && (cidr(self.ipv6).containsCIDR(self.probe.ipv6) || cidr(self.probe.ipv6).containsCIDR(self.ipv6)))'
+                    && ((cidr(self.ipv6).containsIP(cidr(self.probe.ipv6).ip()) && cidr(self.ipv6).prefixLength() <= cidr(self.probe.ipv6).prefixLength())
+                    || (cidr(self.probe.ipv6).containsIP(cidr(self.ipv6).ip()) && cidr(self.probe.ipv6).prefixLength() <=
+                    cidr(self.ipv6).prefixLength())))'
                 - fieldPath: .probe.ipv6
                   messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
                   rule: '!(has(self.ipv6) && !(has(self.probe) && has(self.probe.ipv6)) && isCIDR(self.ipv6) && isCIDR(''fd78::/64'')
-                    && (cidr(self.ipv6).containsCIDR(''fd78::/64'') || cidr(''fd78::/64'').containsCIDR(self.ipv6)))'
+                    && ((cidr(self.ipv6).containsIP(cidr(''fd78::/64'').ip()) && cidr(self.ipv6).prefixLength() <= cidr(''fd78::/64'').prefixLength())
+                    || (cidr(''fd78::/64'').containsIP(cidr(self.ipv6).ip()) && cidr(''fd78::/64'').prefixLength() <= cidr(self.ipv6).prefixLength())))'
                 - fieldPath: .probe.ipv6
                   messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + ''fd77::/48'''
                   rule: '!(!has(self.ipv6) && has(self.probe) && has(self.probe.ipv6) && isCIDR(''fd77::/48'') && isCIDR(self.probe.ipv6)
-                    && (cidr(''fd77::/48'').containsCIDR(self.probe.ipv6) || cidr(self.probe.ipv6).containsCIDR(''fd77::/48'')))'
+                    && ((cidr(''fd77::/48'').containsIP(cidr(self.probe.ipv6).ip()) && cidr(''fd77::/48'').prefixLength()
+                    <= cidr(self.probe.ipv6).prefixLength()) || (cidr(self.probe.ipv6).containsIP(cidr(''fd77::/48'').ip())
+                    && cidr(self.probe.ipv6).prefixLength() <= cidr(''fd77::/48'').prefixLength())))'
               bgp:
                 description: 'The private BGP. Allowed: a mapping with holdTimeSeconds.'
                 type: object
@@ -260,8 +388,8 @@ spec:
                       Default: false.'
                     type: boolean
                   preemptDelaySeconds:
-                    description: 'How long that gateway must have been ready before, in seconds. Allowed: 0 to 86400 seconds.
-                      Default: 300.'
+                    description: 'How long that gateway must be ready before pools move back, in seconds. Allowed: 0 to 86400
+                      seconds. Default: 300.'
                     type: integer
                     format: int64
                     x-kubernetes-validations:
@@ -285,8 +413,8 @@ spec:
                     - rule: self in ['none', 'move']
                       message: none or move
                   drainLingerMilliseconds:
-                    description: 'In a planned move: how long the edge still accepts answers from the old gateway. Allowed:
-                      0 to 5000 milliseconds. Default: 500.'
+                    description: 'In a planned move: how long the edge still accepts replies from the old gateway, beyond
+                      one round trip. Allowed: 0 to 5000 milliseconds. Default: 500.'
                     type: integer
                     format: int64
                     x-kubernetes-validations:
@@ -313,7 +441,7 @@ spec:
               message: an endpoint that is not in the list already
               rule: self.edges.all(e, self.edges.exists_one(o, o.endpoint == e.endpoint))
           status:
-            description: What has become of the edges and gateways.
+            description: Observed state of the edges and gateways.
             type: object
             properties:
               observedGeneration:
@@ -364,11 +492,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:

@@ -35,11 +35,12 @@ spec:
           metadata:
             type: object
           spec:
-            description: What is wanted of the pool.
+            description: Desired state of the pool.
             type: object
             properties:
               aggregate:
-                description: 'Prefix that the edge announces to its transit. Allowed: an IPv4 or IPv6 prefix, such as 192.0.2.0/24.'
+                description: 'Prefix that the edge announces to its transit. If given, the addresses must lie within it. Allowed:
+                  an IPv4 or IPv6 prefix, such as 192.0.2.0/24.'
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
@@ -52,8 +53,7 @@ spec:
                     >= 0 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 128))
               aggregateIPv6:
-                description: 'The same for IPv6, if the pool has IPv4 and IPv6 addresses. Allowed: an IPv6 prefix, such as
-                  2001:db8::/32.'
+                description: 'IPv6 aggregate of a dual-stack pool. Allowed: an IPv6 prefix, such as 2001:db8::/32.'
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
@@ -65,25 +65,74 @@ spec:
                   rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 128))
               addresses:
-                description: 'Prefixes of the pool; they always move together. Allowed: a list of 1 to 64 prefixes within
-                  aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128.'
+                description: 'Prefixes, single addresses or ranges (192.0.2.10-192.0.2.20) of the pool; they always move together.
+                  A range counts as the prefixes that cover it. Allowed: a list of 1 to 64 prefixes within aggregate, IPv4
+                  of /16 to /32 and IPv6 of /32 to /128.'
                 type: array
                 maxItems: 64
                 x-kubernetes-list-type: set
                 items:
                   type: string
-                  maxLength: 43
+                  maxLength: 81
                   x-kubernetes-validations:
                   - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
-                      or 2001:db8:2::/64
-                    messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                      is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 prefix of /16 to /32 or an IPv6
-                      prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64; a single address is
-                      %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6
-                      prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64'''
-                    rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
+                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
+                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
+                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
+                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
+                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
+                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                    rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
+                      + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
+                      + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
+                      * 16777216 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[1]) * 65536 + int(self.substring(0,
+                      self.indexOf(''-'')).trim().split(''.'')[2]) * 256 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[3])
+                      * 1 <= int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[0]) * 16777216 + int(self.substring(self.indexOf(''-'')
+                      + 1).trim().split(''.'')[1]) * 65536 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[2])
+                      * 256 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[3]) * 1)) : (isIP(self) || (isCIDR(self)
+                      && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
-                      >= 32 && cidr(self).prefixLength() <= 128))
+                      >= 32 && cidr(self).prefixLength() <= 128))))'
+                  - message: routable
+                    messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                      && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not (loopback)''
+                      : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                      && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                      && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                      cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not (link-local)''
+                      : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : (isCIDR(self) ? (cidr(''169.254.0.0/16'').containsIP(cidr(self).ip())
+                      && cidr(''169.254.0.0/16'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                      && cidr(''169.254.0.0/16'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 169.254.0.0/16 is
+                      not (link-local)'' : (isCIDR(self) ? (cidr(''240.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''240.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''240.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 240.0.0.0/4 is not (reserved)'' : ''routable'''
+                    rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''169.254.0.0/16'').containsIP(cidr(self).ip()) && cidr(''169.254.0.0/16'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''169.254.0.0/16'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''240.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''240.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''240.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))))'
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
                   message: a list of 1 to 64 prefixes within aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128
@@ -103,16 +152,34 @@ spec:
                 type: boolean
               excluded:
                 description: 'Addresses that no service gets from now on; a service that has one keeps it. Allowed: a list
-                  of up to 64 addresses and prefixes of the pool.'
+                  of up to 64 addresses, prefixes and ranges of the pool.'
                 type: array
                 maxItems: 64
                 x-kubernetes-list-type: set
                 items:
                   type: string
-                  maxLength: 43
+                  maxLength: 81
                   x-kubernetes-validations:
-                  - message: an IP address or a prefix without host bits, such as 192.0.2.10 or 192.0.2.0/29
-                    rule: isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())
+                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
+                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
+                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
+                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
+                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
+                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
+                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                    rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
+                      + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
+                      + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
+                      * 16777216 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[1]) * 65536 + int(self.substring(0,
+                      self.indexOf(''-'')).trim().split(''.'')[2]) * 256 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[3])
+                      * 1 <= int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[0]) * 16777216 + int(self.substring(self.indexOf(''-'')
+                      + 1).trim().split(''.'')[1]) * 65536 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[2])
+                      * 256 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[3]) * 1)) : (isIP(self) || (isCIDR(self)
+                      && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
+                      >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
+                      >= 32 && cidr(self).prefixLength() <= 128))))'
               reservations:
                 description: 'Addresses that are kept for one service each; that service gets its address without asking.
                   Allowed: a list of up to 64 mappings with address, namespace and name.'
@@ -122,7 +189,7 @@ spec:
                 - address
                 x-kubernetes-list-type: map
                 items:
-                  description: An address that only one Service gets, whether it is there or not.
+                  description: An address reserved for one Service, which need not exist yet.
                   type: object
                   properties:
                     address:
@@ -164,6 +231,203 @@ spec:
                   x-kubernetes-validations:
                   - message: an IP address, such as 192.0.2.10
                     rule: isIP(self)
+              healthCheck:
+                description: 'A service check. The pool moves if it fails on the owner and passes on a standby. Allowed: a
+                  mapping with address and port.'
+                type: object
+                properties:
+                  address:
+                    description: 'Address of the service. `healthCheck` as a whole is optional. Allowed: an address of the
+                      pool.'
+                    type: string
+                    maxLength: 43
+                    x-kubernetes-validations:
+                    - message: an IP address, such as 192.0.2.10
+                      rule: isIP(self)
+                  port:
+                    description: 'TCP port of the service. Allowed: 1 to 65535.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 1 && self <= 65535
+                      message: 1 to 65535
+                  path:
+                    description: 'Path for an HTTP GET without TLS, which passes with status 200 to 399. Without it the check
+                      is a TCP connect. Allowed: up to 256 ASCII characters without spaces that begin with /, such as /healthz.'
+                    type: string
+                    maxLength: 256
+                    x-kubernetes-validations:
+                    - message: up to 256 ASCII characters without spaces that begin with /, such as /healthz
+                      rule: self.matches('^/[!-~]*$')
+                  host:
+                    description: 'Host header of the HTTP GET; by default the address and port. Allowed: a host name or IP
+                      address with an optional port, such as example.com or [2001:db8::1]:8080.'
+                    type: string
+                    maxLength: 256
+                    x-kubernetes-validations:
+                    - message: a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080
+                      rule: self.matches('^([A-Za-z0-9._-]+|\\[[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*\\])(:[0-9]+)?$')
+                  intervalSeconds:
+                    description: 'Time between two attempts, in seconds. An attempt times out after three quarters of it;
+                      three equal results in a row count. Allowed: 1 to 60 seconds. Default: 2.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 1 && self <= 60
+                      message: 1 to 60 seconds
+                required:
+                - address
+                - port
+              portMappings:
+                description: 'Ports of a shared public address that the edges send to this pool. Allowed: a list of up to
+                  64 mappings with protocol, port and to.'
+                type: array
+                maxItems: 64
+                items:
+                  description: Public ports that the edges DNAT to a pool address, keeping the port number and the client's
+                    address.
+                  type: object
+                  properties:
+                    protocol:
+                      description: 'Transport protocol. Allowed: TCP or UDP.'
+                      type: string
+                      maxLength: 253
+                      x-kubernetes-validations:
+                      - rule: self in ['TCP', 'UDP']
+                        message: TCP or UDP
+                    port:
+                      description: 'The port, or the first of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    endPort:
+                      description: 'The last port of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    address:
+                      description: 'Address that clients connect to: the edge''s own, on its link or routed to it. Default:
+                        all its own addresses. Allowed: an IP address.'
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                    to:
+                      description: 'Where the edges send these ports. Allowed: an address of the pool.'
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                  required:
+                  - protocol
+                  - port
+                  - to
+                  x-kubernetes-validations:
+                  - fieldPath: .endPort
+                    message: at least port
+                    rule: '!has(self.endPort) || self.endPort >= self.port'
+                  - fieldPath: .to
+                    message: of the same IP version as address
+                    rule: '!has(self.address) || !has(self.to) || self.address.contains('':'') == self.to.contains('':'')'
+              forwards:
+                description: 'Ports of the pool that the gateways send to a service. Each is checked like a healthCheck. Allowed:
+                  a list of up to 64 mappings with address, protocol and port.'
+                type: array
+                maxItems: 64
+                items:
+                  description: Ports of a pool address that the gateways DNAT to a service, with a health check of that service.
+                  type: object
+                  properties:
+                    protocol:
+                      description: 'Transport protocol. Allowed: TCP or UDP.'
+                      type: string
+                      maxLength: 253
+                      x-kubernetes-validations:
+                      - rule: self in ['TCP', 'UDP']
+                        message: TCP or UDP
+                    port:
+                      description: 'The port, or the first of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    endPort:
+                      description: 'The last port of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    address:
+                      description: 'Address at which the traffic arrives. Allowed: an address of the pool.'
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                    to:
+                      description: 'Address of the service. Default: each gateway itself. Allowed: an IP address.'
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                    toPort:
+                      description: 'Port of the service, or the first of its range. Default: port. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    masquerade:
+                      description: 'Use the gateway''s address as the source, so that a service on another host replies to
+                        the gateway. Allowed: true or false. Default: true.'
+                      type: boolean
+                    check:
+                      description: 'Which ports must be open. Host: none, for ports that the service opens on demand. Allowed:
+                        EveryPort, FirstPort or Host. Default: EveryPort.'
+                      type: string
+                      maxLength: 253
+                      x-kubernetes-validations:
+                      - rule: self in ['EveryPort', 'FirstPort', 'Host']
+                        message: EveryPort, FirstPort or Host
+                    udpRequest:
+                      description: 'Datagram to which a UDP service must reply. Without it, a silent port passes. Allowed:
+                        1 to 512 bytes in hexadecimal, such as 70696e67.'
+                      type: string
+                      maxLength: 1024
+                      x-kubernetes-validations:
+                      - message: 1 to 512 bytes in hexadecimal, such as 70696e67
+                        rule: self.matches('^([0-9A-Fa-f]{2})+$')
+                  required:
+                  - protocol
+                  - port
+                  - address
+                  x-kubernetes-validations:
+                  - fieldPath: .endPort
+                    message: at least port
+                    rule: '!has(self.endPort) || self.endPort >= self.port'
+                  - fieldPath: .to
+                    message: of the same IP version as address
+                    rule: '!has(self.address) || !has(self.to) || self.address.contains('':'') == self.to.contains('':'')'
+                  - fieldPath: .toPort
+                    message: equal to port, or the start of at most 1024 ports that end at or below 65535
+                    rule: '!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || (self.endPort - self.port
+                      < 1024 && self.toPort + self.endPort - self.port <= 65535)'
+                  - fieldPath: .udpRequest
+                    message: left out unless protocol is UDP and check is EveryPort or FirstPort
+                    rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || self.check != ''Host''))'
+              proxyNeighbors:
+                description: 'The edges answer ARP and NDP for the pool''s addresses (at most 256), which are on their link.
+                  Allowed: true or false. Default: false.'
+                type: boolean
               keepAddresses:
                 description: 'A service keeps its first address: bgplb writes it into the service, for MetalLB. Allowed: true
                   or false. Default: true.'
@@ -192,11 +456,11 @@ spec:
                     type: array
                     maxItems: 8
                     items:
-                      description: 'Kubernetes'' own label selector: all that is said has to hold.'
+                      description: A Kubernetes label selector. All requirements must match.
                       type: object
                       properties:
                         matchLabels:
-                          description: 'Labels with these values. Allowed: a mapping of texts.'
+                          description: 'Labels with these values. Allowed: a mapping of strings.'
                           type: object
                           maxProperties: 16
                           additionalProperties:
@@ -215,7 +479,7 @@ spec:
                           type: array
                           maxItems: 16
                           items:
-                            description: One line of a label selector.
+                            description: One requirement of a label selector.
                             type: object
                             properties:
                               key:
@@ -234,7 +498,7 @@ spec:
                                 - rule: self in ['In', 'NotIn', 'Exists', 'DoesNotExist']
                                   message: In, NotIn, Exists or DoesNotExist
                               values:
-                                description: 'Its values, for In and NotIn. Allowed: a list of texts.'
+                                description: 'Its values, for In and NotIn. Allowed: a list of strings.'
                                 type: array
                                 maxItems: 16
                                 items:
@@ -257,11 +521,11 @@ spec:
                     type: array
                     maxItems: 8
                     items:
-                      description: 'Kubernetes'' own label selector: all that is said has to hold.'
+                      description: A Kubernetes label selector. All requirements must match.
                       type: object
                       properties:
                         matchLabels:
-                          description: 'Labels with these values. Allowed: a mapping of texts.'
+                          description: 'Labels with these values. Allowed: a mapping of strings.'
                           type: object
                           maxProperties: 16
                           additionalProperties:
@@ -280,7 +544,7 @@ spec:
                           type: array
                           maxItems: 16
                           items:
-                            description: One line of a label selector.
+                            description: One requirement of a label selector.
                             type: object
                             properties:
                               key:
@@ -299,7 +563,7 @@ spec:
                                 - rule: self in ['In', 'NotIn', 'Exists', 'DoesNotExist']
                                   message: In, NotIn, Exists or DoesNotExist
                               values:
-                                description: 'Its values, for In and NotIn. Allowed: a list of texts.'
+                                description: 'Its values, for In and NotIn. Allowed: a list of strings.'
                                 type: array
                                 maxItems: 16
                                 items:
@@ -338,46 +602,81 @@ spec:
                   true or false. Default: false.'
                 type: boolean
             required:
-            - aggregate
             - addresses
             - gatewayRef
             x-kubernetes-validations:
+            - fieldPath: .addresses
+              message: within aggregate or aggregateIPv6
+              rule: '!has(self.aggregate) || !isCIDR(self.aggregate) || self.addresses.all(a, a.contains(''-'') ? (!isIP(a.substring(0,
+                a.indexOf(''-'')).trim()) || cidr(self.aggregate).containsIP(a.substring(0, a.indexOf(''-'')).trim()) || (has(self.aggregateIPv6)
+                && (!isCIDR(self.aggregateIPv6) || cidr(self.aggregateIPv6).containsIP(a.substring(0, a.indexOf(''-'')).trim()))))
+                && (!isIP(a.substring(a.indexOf(''-'') + 1).trim()) || cidr(self.aggregate).containsIP(a.substring(a.indexOf(''-'')
+                + 1).trim()) || (has(self.aggregateIPv6) && (!isCIDR(self.aggregateIPv6) || cidr(self.aggregateIPv6).containsIP(a.substring(a.indexOf(''-'')
+                + 1).trim())))) : (!isIP(a) || cidr(self.aggregate).containsIP(a) || (has(self.aggregateIPv6) && (!isCIDR(self.aggregateIPv6)
+                || cidr(self.aggregateIPv6).containsIP(a)))))'
+            - fieldPath: .aggregateIPv6
+              message: given together with aggregate; an IPv6-only pool has its prefix there
+              rule: has(self.aggregate) || !has(self.aggregateIPv6)
             - fieldPath: .aggregateIPv6
               messageExpression: '''left out, as aggregate is an IPv6 prefix already, '' + self.aggregate'
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.aggregateIPv6) || cidr(self.aggregate).ip().family()
-                == 4'
+              rule: '!has(self.aggregate) || !((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a))
+                && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6)))
+                || !has(self.aggregateIPv6) || cidr(self.aggregate).ip().family() == 4'
             - fieldPath: .addresses
-              messageExpression: 'self.addresses.filter(a, !(cidr(self.aggregate).containsCIDR(a) || (has(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).containsCIDR(a)))).map(a, cidr(a).ip().family() == cidr(self.aggregate).ip().family()
+              messageExpression: 'self.addresses.filter(a, !((cidr(self.aggregate).containsIP(cidr(a).ip()) && cidr(self.aggregate).prefixLength()
+                <= cidr(a).prefixLength()) || (has(self.aggregateIPv6) && (cidr(self.aggregateIPv6).containsIP(cidr(a).ip())
+                && cidr(self.aggregateIPv6).prefixLength() <= cidr(a).prefixLength())))).map(a, cidr(a).ip().family() == cidr(self.aggregate).ip().family()
                 ? ''a prefix within the aggregate %s, unlike %s''.format([self.aggregate, a]) : cidr(a).ip().family() == 4
                 ? ''a prefix within an aggregate of its family: the aggregate is %s, unlike %s''.format([self.aggregate, a])
                 : has(self.aggregateIPv6) ? ''a prefix within the aggregate %s, unlike %s''.format([self.aggregateIPv6, a])
                 : ''a prefix within an aggregate of its family: give aggregateIPv6 as well, unlike %s''.format([a]))[0]'
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || self.addresses.all(a, (cidr(self.aggregate).containsCIDR(a)
-                || (has(self.aggregateIPv6) && cidr(self.aggregateIPv6).containsCIDR(a))))'
+              rule: '!has(self.aggregate) || !((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a))
+                && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6)))
+                || self.addresses.all(a, ((cidr(self.aggregate).containsIP(cidr(a).ip()) && cidr(self.aggregate).prefixLength()
+                <= cidr(a).prefixLength()) || (has(self.aggregateIPv6) && (cidr(self.aggregateIPv6).containsIP(cidr(a).ip())
+                && cidr(self.aggregateIPv6).prefixLength() <= cidr(a).prefixLength()))))'
             - fieldPath: .addresses
-              messageExpression: self.addresses.filter(a, self.addresses.exists(b, (a != b && (cidr(a).containsCIDR(b) ||
-                cidr(b).containsCIDR(a))))).map(a, 'a prefix that does not overlap %s of the same pool'.format([a]))[0]
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || !self.addresses.exists(a, self.addresses.exists(b, (a
-                != b && (cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))))'
+              messageExpression: self.addresses.filter(a, self.addresses.exists(b, (a != b && ((cidr(a).containsIP(cidr(b).ip())
+                && cidr(a).prefixLength() <= cidr(b).prefixLength()) || (cidr(b).containsIP(cidr(a).ip()) && cidr(b).prefixLength()
+                <= cidr(a).prefixLength()))))).map(a, 'a prefix that does not overlap %s of the same pool'.format([a]))[0]
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !self.addresses.exists(a,
+                self.addresses.exists(b, (a != b && ((cidr(a).containsIP(cidr(b).ip()) && cidr(a).prefixLength() <= cidr(b).prefixLength())
+                || (cidr(b).containsIP(cidr(a).ip()) && cidr(b).prefixLength() <= cidr(a).prefixLength())))))'
             - fieldPath: .reservations
               message: an address within spec.addresses
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.reservations) || self.reservations.all(e, !isIP(e.address)
-                || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.reservations)
+                || self.reservations.all(e, !isIP(e.address) || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
+            - fieldPath: .portMappings
+              message: an address within spec.addresses
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.portMappings)
+                || self.portMappings.all(e, !isIP(e.to) || self.addresses.exists(a, cidr(a).containsIP(e.to)))'
+            - fieldPath: .forwards
+              message: an address within spec.addresses
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.forwards) ||
+                self.forwards.all(e, !isIP(e.address) || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
             - fieldPath: .excluded
               message: an address within spec.addresses
-              rule: '!(isCIDR(self.aggregate) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6)
-                && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.excluded) || self.excluded.all(e, !(isIP(e)
-                || isCIDR(e)) || self.addresses.exists(a, isIP(e) ? cidr(a).containsIP(e) : cidr(a).containsCIDR(e)))'
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.excluded) ||
+                self.excluded.all(e, !(isIP(e) || isCIDR(e)) || self.addresses.exists(a, isIP(e) ? cidr(a).containsIP(e) :
+                (cidr(a).containsIP(cidr(e).ip()) && cidr(a).prefixLength() <= cidr(e).prefixLength())))'
+            - fieldPath: .healthCheck.address
+              message: an address within spec.addresses
+              rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
+                || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.healthCheck)
+                || !isIP(self.healthCheck.address) || self.addresses.exists(a, cidr(a).containsIP(self.healthCheck.address))'
+            - fieldPath: .healthCheck.host
+              message: 'given together with path: a TCP check sends no Host header'
+              rule: '!has(self.healthCheck) || !has(self.healthCheck.host) || has(self.healthCheck.path)'
             - fieldPath: .gatewayRef
               messageExpression: '''\'''' + oldSelf.gatewayRef + ''\'' as before; to change it, delete the pool first'''
               rule: self.gatewayRef == oldSelf.gatewayRef
           status:
-            description: What has become of the pool.
+            description: Observed state of the pool.
             type: object
             properties:
               observedGeneration:
@@ -412,7 +711,7 @@ spec:
                 - service
                 x-kubernetes-list-type: map
                 items:
-                  description: A Service that was deleted, and gets its addresses back if it is made anew while they are free.
+                  description: A deleted Service. It gets its addresses back if it is recreated while they are free.
                   type: object
                   properties:
                     service:
@@ -464,11 +763,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:

@@ -35,7 +35,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: 'Whose packets may leave: that the object is there allows it.'
+            description: The tenant network that gets internet access for as long as this object exists.
             type: object
             properties:
               vpcRef:
@@ -58,13 +58,17 @@ spec:
             - vpcRef
             - vpcAttachmentRef
           status:
-            description: What has become of the policy.
+            description: Observed state of the policy.
             type: object
             properties:
               observedGeneration:
                 description: 'Generation of `spec` that this status describes. Allowed: a number.'
                 type: integer
                 format: int64
+              state:
+                description: 'State of the policy''s state machine. Allowed: a state of `bgplb fsm table --kind egress-policy`.'
+                type: string
+                maxLength: 32
               assignedGatewayNode:
                 description: 'The policy''s NetworkGateway; it stays the same. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and
                   ''-'', not beginning or ending with ''-'' (RFC 1123).'
@@ -116,11 +120,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -140,6 +144,9 @@ spec:
     - name: Attachment
       type: string
       jsonPath: .spec.vpcAttachmentRef
+    - name: State
+      type: string
+      jsonPath: .status.state
     - name: Gateway
       type: string
       jsonPath: .status.servingGatewayNode

@@ -35,7 +35,8 @@ spec:
           metadata:
             type: object
           spec:
-            description: 'A way out: a public address, and the segment that leads to it.'
+            description: A public SNAT address and the SRv6 locator that leads to it. With neither, the gateway offers no
+              egress.
             type: object
             properties:
               poolRef:
@@ -47,8 +48,8 @@ spec:
                 - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               egressSID:
-                description: 'IPv6 prefix (locator) of the SRv6 segments that tenants'' packets are sent to. Allowed: an IPv6
-                  prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48.'
+                description: 'IPv6 prefix (locator) of the SRv6 segments that tenants'' packets are sent to. Set together
+                  with poolRef. Allowed: an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48.'
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
@@ -77,14 +78,43 @@ spec:
                     rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 10 && cidr(self).prefixLength() <= 30) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                       >= 32 && cidr(self).prefixLength() <= 112))
+                  - message: routable
+                    messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                      && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not (loopback)''
+                      : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                      && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                      && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                      cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not (link-local)''
+                      : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                    rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip()) && cidr(''::/32'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
+                      ]*''))) || (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                      ]*''))))'
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
                   message: a list of one or two prefixes, of different families
-            required:
-            - poolRef
-            - egressSID
+            x-kubernetes-validations:
+            - message: poolRef and egressSID together, or neither for a gateway without egress
+              rule: has(self.poolRef) == has(self.egressSID)
           status:
-            description: What has become of the way out. Its address and its segments are there together, or neither is.
+            description: Observed state of the egress gateway. Address and locator are both set or both absent.
             type: object
             properties:
               observedGeneration:
@@ -162,11 +192,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:

@@ -35,7 +35,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: Which pool this is about; it has the pool's name.
+            description: Identifies the pool, whose name this object shares.
             type: object
             properties:
               poolRef:
@@ -58,7 +58,7 @@ spec:
             - poolRef
             - gatewayRef
           status:
-            description: Who carries the pool, and by which way.
+            description: The pool's active gateway and next hops.
             type: object
             properties:
               state:
@@ -82,7 +82,7 @@ spec:
                 - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               epoch:
-                description: 'Fencing number of the last change of owner. Allowed: a number.'
+                description: 'Fencing token of the last change of owner. Allowed: a number.'
                 type: integer
                 format: int64
               prefixes:
@@ -128,7 +128,7 @@ spec:
                 type: object
                 properties:
                   from:
-                    description: 'Gateway before. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
+                    description: 'Previous gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
                       63 characters at most.'
                     type: string
                     maxLength: 63
@@ -136,15 +136,15 @@ spec:
                     - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                       rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   to:
-                    description: 'Gateway afterwards. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by
-                      dots, 63 characters at most.'
+                    description: 'New gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
+                      63 characters at most.'
                     type: string
                     maxLength: 63
                     x-kubernetes-validations:
                     - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                       rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   at:
-                    description: 'Time of its end. Allowed: a date and time.'
+                    description: 'Time at which the move finished. Allowed: a date and time.'
                     type: string
                     format: date-time
                   cause:
@@ -193,11 +193,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -207,7 +207,7 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.spec == oldSelf.spec
-          message: bgplb writes this object by itself
+          message: this object is managed by bgplb
     subresources:
       status: {}
     additionalPrinterColumns:

@@ -35,7 +35,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: Which gateway this is about.
+            description: Identifies the gateway.
             type: object
             properties:
               gatewayRef:
@@ -89,15 +89,19 @@ spec:
                       type: string
                       maxLength: 43
                     handshake:
-                      description: 'WireGuard''s last handshake: within the last three minutes, or longer ago. Allowed: Fresh,
-                        Stale or Never.'
+                      description: 'Fresh while the WireGuard session carries traffic, Stale once it stops, Never before the
+                        first handshake. Allowed: Fresh, Stale or Never.'
                       type: string
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['Fresh', 'Stale', 'Never']
                         message: Fresh, Stale or Never
+                    lastHandshakeTime:
+                      description: 'WireGuard''s last handshake, by the gateway''s clock. Allowed: an RFC 3339 time.'
+                      type: string
+                      maxLength: 32
                     bgp:
-                      description: 'State of the private BGP session, in BIRD''s words. Allowed: ESTABLISHED and the others.'
+                      description: 'State of the private BGP session, as BIRD reports it. Allowed: ESTABLISHED and the others.'
                       type: string
                       maxLength: 32
                   required:
@@ -137,11 +141,11 @@ spec:
                       type: string
                       format: date-time
                     reason:
-                      description: 'Reason, as one word for programs. Allowed: a word in CamelCase.'
+                      description: 'Machine-readable reason. Allowed: a word in CamelCase.'
                       type: string
                       maxLength: 1024
                     message:
-                      description: 'Reason, as a sentence for people. Allowed: a text.'
+                      description: 'Human-readable reason. Allowed: a string.'
                       type: string
                       maxLength: 32768
                   required:
@@ -151,7 +155,7 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.spec == oldSelf.spec
-          message: bgplb writes this object by itself
+          message: this object is managed by bgplb
     subresources:
       status: {}
     additionalPrinterColumns:
@@ -173,6 +177,10 @@ spec:
     - name: Reason
       type: string
       jsonPath: .status.conditions[?(@.type=='Ready')].reason
+      priority: 1
+    - name: LastHandshake
+      type: string
+      jsonPath: .status.edges[*].lastHandshakeTime
       priority: 1
     - name: PublicKey
       type: string

@@ -1,4 +1,4 @@
-# Who the orchestrators are in the cluster, and what they may do there: the calls that the leader makes, and no others.
+# The orchestrators' ServiceAccount and RBAC rules, limited to the calls that the leader makes.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -12,17 +12,17 @@ metadata:
   name: bgplb-orchestrator
   labels: {app.kubernetes.io/part-of: bgplb}
 rules:
-  # What people state; patch is for the finalizer, which keeps an object until the edges have let go of it.
+  # Objects written by users. Patch is for the finalizer, which delays deletion until the edges have cleaned up.
   - {apiGroups: [networking.example.net], resources: [eippools, edgegateways], verbs: [list, watch, patch]}
-  # What the leader makes itself.
+  # Objects that the leader creates.
   - {apiGroups: [networking.example.net], resources: [tunnelpeers, routeadvertisements], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [networking.example.net], resources: [eippools/status, edgegateways/status, tunnelpeers/status, routeadvertisements/status], verbs: [patch]}
-  # Tenants' way out; policies need no finalizer.
+  # Egress objects, which need no finalizer.
   - {apiGroups: [networking.example.net], resources: [networkgateways, networkegresspolicies], verbs: [list, watch]}
   - {apiGroups: [networking.example.net], resources: [networkgateways/status, networkegresspolicies/status], verbs: [patch]}
-  # Labels of nodes choose gateways, those of namespaces say whose a VPC is; addresses of Services are counted.
+  # Node labels select gateways, namespace labels grant VPCs, and Services show which addresses are in use.
   - {apiGroups: [""], resources: [nodes, services, namespaces], verbs: [list, watch]}
-  # A Service is told why it has no address, and MetalLB the pool that it names: its ports and selector are out of reach.
+  # For the Waiting condition and MetalLB's annotations. The status subresource cannot change ports or selectors.
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
   # Events are kept in the namespace of the object that they are about.
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create]}
@@ -43,7 +43,7 @@ metadata:
   labels: {app.kubernetes.io/part-of: bgplb}
 rules:
   - {apiGroups: [metallb.io], resources: [ipaddresspools], verbs: [list, watch, create, patch, delete]}
-  # A pool says so when MetalLB's own speakers announce it, too.
+  # To report pools that MetalLB's speakers also announce.
   - {apiGroups: [metallb.io], resources: [l2advertisements, bgpadvertisements], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

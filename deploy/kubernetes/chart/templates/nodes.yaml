@@ -1,11 +1,12 @@
 {{- if .Values.nodes }}
-# How gateways prove to etcd who they are. On each node with the label, a pod makes a key that never leaves it and asks for
-# a certificate; the enroller gives it one in that node's name. Agents themselves run on their hosts and have no token.
+{{- $values := include "bgplb.values" . | fromYaml }}
+# Issues the gateways' etcd client certificates. On each labelled node, a pod generates a key that never leaves the node
+# and submits a CSR, which the enroller signs. The agents run on the hosts and have no Kubernetes token.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: bgplb-nodes
-  labels: {app.kubernetes.io/part-of: bgplb, pod-security.kubernetes.io/enforce: privileged}  # for a folder of the host
+  labels: {app.kubernetes.io/part-of: bgplb, pod-security.kubernetes.io/enforce: privileged}  # for the hostPath volume
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -44,6 +45,7 @@ spec:
       labels: {app.kubernetes.io/name: bgplb-enrolment, app.kubernetes.io/part-of: bgplb}
     spec:
       serviceAccountName: bgplb-node
+      {{- include "bgplb.fields" (list 6 (pick $values "imagePullSecrets")) }}
       nodeSelector: {networking.example.net/gateway: "true"}
       tolerations: [{operator: Exists}]
       securityContext:
@@ -53,13 +55,12 @@ spec:
           image: {{ .Values.image | quote }}
           command: [bgplb, node-agent, enrol]
           env:
+            - {name: BGPLB_API_GROUP, value: networking.example.net}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-          resources:
-            requests: {cpu: 10m, memory: 80Mi}
-            limits: {memory: 200Mi}
+          {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $values.enrolmentResources)) }}
           securityContext:
-            runAsUser: 0  # whom the folder on the host belongs to
+            runAsUser: 0  # root owns the directory on the host
             runAsGroup: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -85,9 +86,9 @@ metadata:
 rules:
   - {apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [list, watch]}
   - {apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests/approval, certificatesigningrequests/status], verbs: [patch]}
-  # For this signer only: another one makes users of the cluster.
+  # Only this signer: others could issue credentials for the cluster itself.
   - {apiGroups: [certificates.k8s.io], resources: [signers], resourceNames: [networking.example.net/node-agent], verbs: [approve, sign]}
-  # Which nodes an EdgeGateway chooses.
+  # TunnelPeers show which nodes an EdgeGateway selects.
   - {apiGroups: [networking.example.net], resources: [tunnelpeers], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -98,7 +99,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: bgplb-enroller}
 subjects: [{kind: ServiceAccount, name: bgplb-enroller, namespace: {{ .Release.Namespace }}}]
 ---
-# Out of the Secret `enroller`: root's log-in to etcd, and the authority that signs. No failover waits for it.
+# The Secret `enroller` holds etcd's root credentials and the signing CA. Failover does not depend on the enroller.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -115,6 +116,7 @@ spec:
       labels: {app.kubernetes.io/name: bgplb-enroller, app.kubernetes.io/part-of: bgplb}
     spec:
       serviceAccountName: bgplb-enroller
+      {{- include "bgplb.fields" (list 6 (pick $values "imagePullSecrets" "nodeSelector" "tolerations" "affinity")) }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10077
@@ -125,9 +127,9 @@ spec:
         - name: enroller
           image: {{ .Values.image | quote }}
           command: [bgplb, etcd, enroller, --ca-key, /etc/bgplb/ca.key]
-          resources:
-            requests: {cpu: 10m, memory: 80Mi}
-            limits: {memory: 200Mi}
+          env:
+            - {name: BGPLB_API_GROUP, value: networking.example.net}
+          {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $values.enrolmentResources)) }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,6 +1,7 @@
 {{- if .Values.orchestrators }}
-# Three orchestrators in pods: orch-1, orch-2 and orch-3, each with a name, a configuration and a log-in to etcd of its
-# own, all out of the Secret `orchestrators`.
+{{- $values := include "bgplb.values" . | fromYaml }}
+# Three orchestrators, orch-1 to orch-3. Each takes its own configuration and etcd credentials from the Secret
+# `orchestrators`.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -16,10 +17,11 @@ spec:
     matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: bgplb-orchestrator, app.kubernetes.io/part-of: bgplb}
+      {{- $labels := dict "app.kubernetes.io/name" "bgplb-orchestrator" "app.kubernetes.io/part-of" "bgplb" }}
+      {{- include "bgplb.fields" (list 6 (dict "labels" (merge $labels ($values.podLabels | default dict)) "annotations" $values.podAnnotations)) }}
     spec:
       serviceAccountName: bgplb-orchestrator
-      priorityClassName: system-cluster-critical
+      {{- include "bgplb.fields" (list 6 (pick $values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName")) }}
       terminationGracePeriodSeconds: 10
       securityContext:
         runAsNonRoot: true
@@ -40,7 +42,7 @@ spec:
           env:
             - name: NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: BGPLB_CONFIG  # for commands that somebody types in here
+            - name: BGPLB_CONFIG  # for commands run with kubectl exec
               value: /etc/bgplb/$(NAME).yaml
           ports:
             - {name: http, containerPort: 9177}
@@ -50,9 +52,7 @@ spec:
             httpGet: {path: /healthz, port: http}
             initialDelaySeconds: 10
             timeoutSeconds: 5
-          resources:
-            requests: {cpu: 100m, memory: 200Mi}
-            limits: {memory: 500Mi}
+          {{- include "bgplb.fields" (list 10 (pick $values "imagePullPolicy" "resources")) }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -79,4 +79,20 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
+{{- if dig "podMonitor" "enabled" false $values }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: orch
+  namespace: {{ .Release.Namespace }}
+  labels: {{ merge (dict "app.kubernetes.io/part-of" "bgplb") ($values.podMonitor.labels | default dict) | toJson }}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
+  jobLabel: app.kubernetes.io/name  # the alert rules expect job="bgplb-orchestrator"
+  podMetricsEndpoints:
+    - port: http
+      {{- include "bgplb.fields" (list 6 (pick $values.podMonitor "interval")) }}
+{{- end }}
 {{- end }}

@@ -1,5 +1,5 @@
-# MetalLB's own announcements must leave our pools alone: its speakers would answer for addresses that the edge sends to a
-# gateway, and for some of our prefixes refuse their whole configuration. What was there before is not touched.
+# MetalLB advertisements must not select bgplb's pools: the speakers would answer for addresses that the edge routes to
+# a gateway, and some prefixes make them reject their whole configuration. Existing objects are not affected.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -22,10 +22,10 @@ spec:
       expression: "variables.selectors.exists(s, s.?matchLabels.orValue({}).all(k, k in variables.ours && variables.ours[k] == s.matchLabels[k]) && s.?matchExpressions.orValue([]).all(e, e.operator == 'In' ? e.key in variables.ours && variables.ours[e.key] in e.?values.orValue([]) : e.operator == 'NotIn' ? !(e.key in variables.ours && variables.ours[e.key] in e.?values.orValue([])) : (e.operator == 'Exists') == (e.key in variables.ours)))"
   validations:
     - expression: "size(variables.names) > 0 || size(variables.selectors) > 0"
-      message: "it would announce every pool, those of bgplb too; leave them out with spec.ipAddressPoolSelectors: [{matchExpressions: [{key: app.kubernetes.io/managed-by, operator: NotIn, values: [bgplb]}]}]"
+      message: "this advertisement would announce every pool, including those of bgplb; exclude them with spec.ipAddressPoolSelectors: [{matchExpressions: [{key: app.kubernetes.io/managed-by, operator: NotIn, values: [bgplb]}]}]"
       reason: Forbidden
     - expression: "!(params.metadata.name in variables.names) && !variables.selected"
-      messageExpression: "'EIPPool/' + params.metadata.name + ' is announced by bgplb; leave it out here'"
+      messageExpression: "'EIPPool/' + params.metadata.name + ' is announced by bgplb; remove it from this advertisement'"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

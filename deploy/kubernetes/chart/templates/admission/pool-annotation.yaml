@@ -1,5 +1,5 @@
-{{- /* The API has been stable since Kubernetes 1.36. Before, an administrator has to switch it on; where that is not done
-the leader does the same by itself, a moment later. */}}
+{{- /* MutatingAdmissionPolicy is stable since Kubernetes 1.36 and must be enabled on earlier versions. Without it,
+the leader sets the annotation a moment later. */}}
 {{- $versions := list }}
 {{- range list "v1" "v1beta1" }}
 {{- $version := printf "admissionregistration.k8s.io/%s" . }}
@@ -7,8 +7,8 @@ the leader does the same by itself, a moment later. */}}
 {{- end }}
 {{- range first $versions | list | compact }}
 {{- $version := . }}
-# The pool that our annotation names is told to MetalLB by its own one, in the same request; with ours it also goes. An
-# empty one stays: it is bgplb's word for an address that is reserved.
+# Copies the eip-pool annotation to MetalLB's pool annotation on admission, and removes the two together. An empty
+# MetalLB annotation is kept: bgplb sets it for a reserved address.
 apiVersion: {{ $version }}
 kind: MutatingAdmissionPolicy
 metadata:

@@ -1,4 +1,4 @@
-# EIPPools: what one object can't tell of itself.
+# EIPPool checks that the CRD schema cannot express.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -15,7 +15,7 @@ spec:
       expression: "oldObject == null || object.spec.addresses != oldObject.spec.addresses"
   variables:
     - name: taken
-      expression: "params.metadata.name == object.metadata.name ? [] : params.spec.addresses.filter(b, object.spec.addresses.exists(a, cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))"
+      expression: "params.metadata.name == object.metadata.name ? [] : params.spec.addresses.filter(b, object.spec.addresses.exists(a, cidr(a).containsIP(cidr(b).ip()) || cidr(b).containsIP(cidr(a).ip())))"
   validations:
     - expression: "size(variables.taken) == 0"
       messageExpression: "'spec.addresses: a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"
@@ -31,7 +31,7 @@ spec:
   validationActions: [Deny]
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
 ---
-# MetalLB takes the addresses of a pool away as soon as it goes, and no finalizer brings it back.
+# Deleting a pool makes MetalLB revoke its addresses, and a finalizer cannot undo a deletion.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -47,7 +47,7 @@ spec:
       expression: "oldObject.?status.?addressesUsed.orValue(0)"
   validations:
     - expression: "variables.used == 0 || 'networking.example.net/delete-in-use' in oldObject.metadata.?annotations.orValue({})"
-      messageExpression: "string(variables.used) + (variables.used == 1 ? ' address' : ' addresses') + ' of this pool in use, which Services would lose at once (kubectl get services -A shows them); to delete it all the same, annotate it with networking.example.net/delete-in-use=yes'"
+      messageExpression: "string(variables.used) + (variables.used == 1 ? ' address' : ' addresses') + ' of this pool in use, which Services would lose at once (kubectl get services -A shows them); to delete it anyway, annotate it with networking.example.net/delete-in-use=yes'"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -1,6 +1,6 @@
-# Services that name one of our pools: refused at once, and in words, where MetalLB would only leave them waiting.
-# Ignore: no Service waits for these policies to be right. Above some 300 pools, remove this file's first binding: the
-# API server looks at each pool for each Service that is made (a seventh of a second with a thousand).
+# Rejects, with an explanation, Services that MetalLB would leave pending. The failure policy is Ignore, so a broken
+# policy blocks no Service. Above about 300 pools, remove this file's first binding: the API server evaluates every pool
+# for each new Service (about 140 ms with a thousand pools).
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -44,19 +44,19 @@ spec:
       expression: "variables.serviceSelectors.exists(s, s.?matchLabels.orValue({}).all(k, variables.labels[?k].orValue('') == s.matchLabels[k] && k in variables.labels) && s.?matchExpressions.orValue([]).all(e, e.operator == 'In' ? e.key in variables.labels && variables.labels[e.key] in e.?values.orValue([]) : e.operator == 'NotIn' ? !(e.key in variables.labels && variables.labels[e.key] in e.?values.orValue([])) : (e.operator == 'Exists') == (e.key in variables.labels)))"
   validations:
     - expression: "!variables.mine || variables.wanted.all(a, isIP(a))"
-      message: "metallb.io/loadBalancerIPs: IP addresses, separated by commas"
+      message: "metallb.io/loadBalancerIPs: must be IP addresses, separated by commas"
       reason: Invalid
     - expression: "!variables.mine || size(variables.outside) == 0"
-      messageExpression: "'metallb.io/loadBalancerIPs: addresses within ' + params.spec.addresses.join(', ') + ' of EIPPool/' + params.metadata.name + ', unlike ' + variables.outside[0]"
+      messageExpression: "'metallb.io/loadBalancerIPs: must be within ' + params.spec.addresses.join(', ') + ' of EIPPool/' + params.metadata.name + '; got ' + variables.outside[0]"
       reason: Invalid
     - expression: "size(variables.reserved) == 0"
       messageExpression: "'metallb.io/loadBalancerIPs: ' + variables.reserved[0].address + ' of EIPPool/' + params.metadata.name + ' is reserved for the Service ' + variables.reserved[0].namespace + '/' + variables.reserved[0].name"
       reason: Forbidden
     - expression: "!variables.mine || (size(variables.namespaces) == 0 && size(variables.namespaceSelectors) == 0) || object.metadata.namespace in variables.namespaces || variables.namespaceSelected"
-      messageExpression: "'networking.example.net/eip-pool: namespace ' + object.metadata.namespace + ' may not use EIPPool/' + params.metadata.name + (size(variables.namespaces) > 0 ? '; allowed: ' + variables.namespaces.join(', ') : '; its labels are not those of spec.serviceAllocation.namespaceSelectors')"
+      messageExpression: "'networking.example.net/eip-pool: namespace ' + object.metadata.namespace + ' may not use EIPPool/' + params.metadata.name + (size(variables.namespaces) > 0 ? '; allowed: ' + variables.namespaces.join(', ') : '; its labels do not match spec.serviceAllocation.namespaceSelectors')"
       reason: Forbidden
     - expression: "!variables.mine || size(variables.serviceSelectors) == 0 || variables.serviceSelected"
-      messageExpression: "'networking.example.net/eip-pool: labels of the Service that EIPPool/' + params.metadata.name + ' asks for in spec.serviceAllocation.serviceSelectors'"
+      messageExpression: "'networking.example.net/eip-pool: the labels of the Service do not match spec.serviceAllocation.serviceSelectors of EIPPool/' + params.metadata.name"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -69,7 +69,7 @@ spec:
   validationActions: [Deny]
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
 ---
-# Reserved addresses are in an IPAddressPool of their own, POOL.reserved, from which bgplb alone gives them out.
+# Reserved addresses are in a separate IPAddressPool, POOL.reserved, which Services must not name directly.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -82,7 +82,7 @@ spec:
       - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [services]}
   validations:
     - expression: "!object.metadata.?annotations.orValue({})[?'metallb.io/address-pool'].orValue('').endsWith('.reserved')"
-      message: "metallb.io/address-pool: not a pool of reserved addresses; a Service gets the one that is reserved for it by naming its EIPPool in networking.example.net/eip-pool"
+      message: "metallb.io/address-pool: must not name a pool of reserved addresses; to get a reserved address, name its EIPPool in networking.example.net/eip-pool"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -94,7 +94,7 @@ spec:
   policyName: bgplb-reserved
   validationActions: [Deny]
 ---
-# Said, and not refused: kubectl prints it as a warning.
+# Warnings only: kubectl prints them, and the Service is admitted.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -110,9 +110,7 @@ spec:
       expression: "object.spec.?type.orValue('') == 'LoadBalancer' && 'networking.example.net/eip-pool' in object.metadata.?annotations.orValue({})"
   validations:
     - expression: "object.spec.?externalTrafficPolicy.orValue('Cluster') != 'Local'"
-      message: "spec.externalTrafficPolicy: Cluster; with Local only pods on the gateway that carries the pool are reached"
-    - expression: "has(object.spec.loadBalancerClass)"
-      message: "spec.loadBalancerClass: the class that MetalLB was started with, such as metallb.io/metallb; without it, MetalLB gives an address only if it has no class itself"
+      message: "spec.externalTrafficPolicy: should be Cluster; with Local only pods on the gateway that carries the pool are reached"
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

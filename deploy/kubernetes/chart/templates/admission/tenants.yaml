@@ -1,5 +1,5 @@
 {{- $label := printf "'%s'" .Values.vpcLabel }}
-# A namespace names only VPCs that it owns, by a label. The leader looks at that as well.
+# A policy may refer only to a VPC that its namespace owns through a label. The leader checks this too.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -12,7 +12,7 @@ spec:
       - {apiGroups: [networking.example.net], apiVersions: [v1alpha1], operations: [CREATE, UPDATE], resources: [networkegresspolicies]}
   validations:
     - expression: "({{ $label }} == '') || ({{ $label }} + object.spec.vpcRef) in namespaceObject.metadata.?labels.orValue({})"
-      messageExpression: "'spec.vpcRef: a VPC of namespace ' + object.metadata.namespace + ', which has no label ' + {{ $label }} + object.spec.vpcRef"
+      messageExpression: "'spec.vpcRef: must be a VPC of namespace ' + object.metadata.namespace + ', which has no label ' + {{ $label }} + object.spec.vpcRef"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

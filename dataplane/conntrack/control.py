@@ -1,0 +1,169 @@
+"""Defines the files through which the node agent configures the conntrack sync process and reads its status."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from dataplane.conntrack.wire import SEQ_ADJUST, Connection
+from fsm.records import SyncPeer
+
+T = TypeVar("T")
+PORT = 3780
+"""TCP for TLS; UDP for the legacy transport."""
+GROUP = "239.192.0.77"
+"""The multicast group of the legacy transport."""
+WANTED, STATUS = "sharing.json", "status.json"
+"""The process reads the first and writes the second once a second."""
+HEARTBEAT = "heartbeat"
+"""Holds the CLOCK_BOOTTIME at which the agent last decided which session addresses to hold."""
+SYSCTLS = {"net.netfilter.nf_conntrack_tcp_be_liberal": "1", "net.netfilter.nf_conntrack_events": "1"}
+"""Without the first, a gateway that gets a flow back would reject its packets by an outdated TCP window. Without the
+second, flows that started before the sync process would raise no events."""
+
+
+@dataclass(frozen=True)
+class Sharing:
+    """The configuration of conntrack sync. `interface` and `address` are this gateway's on the cluster LAN."""
+
+    interface: str
+    address: str
+    blocks: tuple[str, ...] = ()
+    """Tenants' inner prefixes; flows from them are replicated."""
+    ignored: tuple[str, ...] = ()
+    """Source addresses whose flows to pools are not replicated."""
+    mask: int = 0
+    """The bits of the conntrack mark that identify a flow's edge."""
+    version: str = ""
+    """The agent's version."""
+    session_addresses: tuple[str, ...] = ()
+    """Flows that are source-NATed to one of these are replicated."""
+    active: tuple[str, ...] = ()
+    """The source NAT prefixes that this gateway serves now. Its table is authoritative for their flows."""
+    peers: tuple[SyncPeer, ...] = ()
+    key_file: str = ""
+    """The WireGuard key, from which the TLS identity is derived. Only an agent from before TLS leaves it empty."""
+    certificate: str = ""
+    """The certificate that the agent has published; it changes with the key."""
+
+    @property
+    def fixed(self) -> tuple[str, str, int, str]:
+        """The interface, address, mark mask and version; changing any of them requires restarting the sync process."""
+        return self.interface, self.address, self.mask, self.version
+
+    def needs_restart(self, running: "Sharing") -> bool:
+        """Return whether applying this configuration requires restarting a sync process started with `running`."""
+        return (self.fixed, self.key_file, self.certificate) != (running.fixed, running.key_file, running.certificate)
+
+
+class Prefixes:
+    """A set of IP prefixes that is searched by packed address, with one lookup per prefix length."""
+
+    def __init__(self, prefixes: Iterable[str]) -> None:
+        self._networks: dict[int, dict[int, set[int]]] = {4: {}, 16: {}}
+        for network in map(ip_network, prefixes):
+            by_mask = self._networks[network.max_prefixlen // 8]
+            by_mask.setdefault(int(network.netmask), set()).add(int(network.network_address))
+
+    def __contains__(self, address: bytes) -> bool:
+        number = int.from_bytes(address)
+        return any(number & mask in networks for mask, networks in self._networks[len(address)].items())
+
+
+class Filter:
+    """Selects the conntrack entries to replicate: flows that another gateway can continue after a failover.
+
+    It applies to sent and received entries. A flow's replies must go to an address that moves with the pool. A replica
+    of any other flow would send them to the former owner, and so hang a flow that would otherwise start afresh.
+    """
+
+    def __init__(self, wanted: Sharing) -> None:
+        self._ignored = frozenset(ip_address(each).packed for each in wanted.ignored)
+        self._sessions = frozenset(ip_address(each).packed for each in wanted.session_addresses)
+        self._blocks = Prefixes(wanted.blocks)
+
+    def __contains__(self, one: object) -> bool:
+        assert isinstance(one, Connection)
+        if one.answered == one.source or one.status & SEQ_ADJUST:
+            return False
+        if one.answered in self._sessions:
+            return one.source not in self._ignored
+        # An agent from before TLS lists no session addresses, and its host's own addresses as `ignored`.
+        unlisted = bool(self._ignored) and not self._sessions
+        return self.of_tenant(one) or (unlisted and self._ignored.isdisjoint((one.source, one.answering, one.answered)))
+
+    def of_tenant(self, one: Connection) -> bool:
+        """Return whether the flow is a tenant network's outbound traffic, judged by its source address."""
+        return one.source in self._blocks
+
+
+@dataclass(frozen=True)
+class PeerStatus:
+    """The conntrack sync status of one peer gateway.
+
+    `state` is a `SyncState` value; `error` says why a silent peer is not connected.
+    """
+
+    address: str
+    state: str
+    lag_s: float = 0.0
+    encrypted: bool = True
+    error: str = ""
+
+
+@dataclass
+class Status:
+    """The state of the sync process, with counters since its start."""
+
+    told: int = 0
+    """Entries sent."""
+    taken: int = 0
+    """Entries received."""
+    lost: int = 0
+    """Lost connections to peers, and gaps in a legacy peer's datagrams."""
+    overruns: int = 0
+    """Overflows of the kernel's event queue."""
+    strange: int = 0
+    """Rejected connections and datagrams: unknown sender, failed handshake or malformed."""
+    refused: Mapping[str, int] = field(default_factory=dict)
+    """Entries that the kernel rejected, by errno name."""
+    others: tuple[str, ...] = ()
+    """Addresses of the peers that are not silent."""
+    whole: bool = False
+    """Whether every expected peer is in sync."""
+    tenants: Mapping[str, int] = field(default_factory=dict)
+    """Flows by tenant's inner address, at the last table scan."""
+    ports: int = 0
+    """The most ports that one public address uses towards one service; `busiest` names that pair."""
+    busiest: str = ""
+    peers: Mapping[str, PeerStatus] = field(default_factory=dict)
+    """The expected peers, by name."""
+    updated_s: float = 0.0
+    """CLOCK_BOOTTIME when this was written."""
+    fenced: int = 0
+    """Session addresses that were removed because another gateway took them while the agent was hung or dead."""
+
+
+def read(folder: Path) -> Sharing | None:
+    """Read the conntrack sync configuration from `folder`. Returns None if the file is missing or damaged."""
+    return _decoded(folder / WANTED, Sharing)
+
+
+def read_status(folder: Path) -> Status | None:
+    """Read the sync process's status file, possibly of another version. Returns None if it is missing or damaged."""
+    return _decoded(folder / STATUS, Status)
+
+
+def read_heartbeat(folder: Path) -> float | None:
+    """Read the time of the agent's last heartbeat. Returns None if there is none, as with an older agent."""
+    return _decoded(folder / HEARTBEAT, float)
+
+
+def _decoded(path: Path, type_: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=type_)
+    except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+        return None

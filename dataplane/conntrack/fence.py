@@ -1,0 +1,69 @@
+"""Removes a session address from a gateway whose node agent hangs or is dead, once another gateway announces it.
+
+A session address is a floating SNAT address on the LAN. A working agent releases it itself. Otherwise it would stay
+until its lifetime ends, answering ARP and cutting off this host's backends from the new owner. The fence runs in the
+conntrack sync process, which does not depend on the agent.
+"""
+
+import asyncio
+import socket
+import struct
+import threading
+from contextlib import closing, suppress
+from ipaddress import ip_address
+from pathlib import Path
+
+from dataplane.conntrack.control import Sharing, read_heartbeat
+from dataplane.errors import KernelRefused
+from dataplane.neighbours import Announcer
+from dataplane.rtnetlink.query import ACK, Queries
+from fsm.ports import Clock
+
+HUNG_S = 0.75
+"""An agent counts as hung after three missed heartbeats."""
+_RTM_DELADDR, _IFA_ADDRESS, _IFA_LOCAL = 21, 1, 2
+
+
+class AddressFence:
+    """Removes a floating SNAT address that another gateway announces while this host's agent is unresponsive.
+
+    It listens for gratuitous ARP and unsolicited NA in its own thread, so that a conntrack resync cannot delay it.
+    """
+
+    def __init__(self, folder: Path, clock: Clock) -> None:
+        self._folder, self._clock = folder, clock
+        self._thread: threading.Thread | None = None
+        self.removed = 0
+        """The number of addresses removed so far."""
+
+    def ensure(self, wanted: Sharing) -> None:
+        """Watch for other gateways announcing the floating SNAT addresses in `wanted`.
+
+        Starts the listener thread when first needed, and again if it has failed.
+        """
+        self._wanted = wanted
+        if wanted.session_addresses and not (self._thread and self._thread.is_alive()):
+            self._thread = threading.Thread(target=lambda: asyncio.run(self._listen()), name="fence", daemon=True)
+            self._thread.start()
+
+    async def _listen(self) -> None:
+        with closing(Announcer(self._wanted.interface, self._on_announcement)):
+            await asyncio.Event().wait()
+
+    def _on_announcement(self, address: str, _mac: str) -> None:
+        if address not in self._wanted.session_addresses:
+            return
+        now, heartbeat_s = self._clock.now(), read_heartbeat(self._folder)
+        if heartbeat_s is not None and now - heartbeat_s > HUNG_S:
+            with suppress(KernelRefused):  # usually it is gone already; otherwise the next announcement retries
+                _delete(self._wanted.interface, address)
+                self.removed += 1
+
+
+def _delete(interface: str, address: str) -> None:
+    """Delete `address` from `interface`, only if it is configured as a /32 or /128."""
+    host = ip_address(address)
+    family = socket.AF_INET if host.version == 4 else socket.AF_INET6
+    header = struct.pack("=BBxxI", family, host.max_prefixlen, socket.if_nametoindex(interface))
+    with closing(Queries(socket.NETLINK_ROUTE)) as netlink:
+        netlink.ask(_RTM_DELADDR, header, {_IFA_LOCAL: host.packed, _IFA_ADDRESS: host.packed}, ACK)

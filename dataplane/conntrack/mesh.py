@@ -1,0 +1,186 @@
+"""Keeps one mutually authenticated TLS connection to each peer. Of two gateways, the lower address connects."""
+
+import errno
+import os
+import select
+import socket
+import ssl
+import struct
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+
+from dataplane.conntrack.channel import Channel, Watch
+from dataplane.conntrack.control import PORT, PeerStatus, Sharing, Status
+from dataplane.conntrack.identity import TlsIdentity
+from dataplane.conntrack.replication import Replicator
+from dataplane.conntrack.session import SILENT_S, Session
+from dataplane.wireguard.keys import read_private_key
+from fsm.ports import Clock
+from fsm.records import SyncPeer
+from fsm.types import SyncState
+
+_MAX_HANDSHAKES = 4
+_SOCKET_BUFFER_BYTES = 128 << 10
+"""Small, because new flows wait behind whatever a resync has put into the buffers."""
+
+
+@dataclass
+class _Peer:
+    context: ssl.SSLContext | None = None
+    """None if its address or certificate is unusable."""
+    dial: bool = False
+    session: Session | None = None
+    handshakes: list[Channel] = field(default_factory=list)
+    """Connections that are not authenticated yet. They never displace `session`."""
+    error: str = "not connected yet"
+
+
+class Mesh:
+    """Manages the TLS listener and the conntrack sync connections to peer gateways.
+
+    It opens no socket if `wanted.key_file` is empty, and counts failures in `status`.
+    """
+
+    def __init__(self, wanted: Sharing, replicator: Replicator, status: Status, clock: Clock) -> None:
+        self._wanted, self._replicator, self._status, self._clock = wanted, replicator, status, clock
+        self._peers: dict[SyncPeer, _Peer] = {}
+        self._identity = TlsIdentity(read_private_key(Path(wanted.key_file))) if wanted.key_file else None
+        self._listener = self._socket(PORT) if self._identity else None
+        if self._listener is not None:
+            self._listener.listen()
+
+    @property
+    def sessions(self) -> list[Session]:
+        """The sync sessions of all peer gateways that are connected and authenticated."""
+        return [peer.session for peer in self._peers.values() if peer.session is not None]
+
+    def configure(self, peers: Iterable[SyncPeer]) -> None:
+        """Set the gateways to sync with, disconnecting any that was removed or changed its address or certificate."""
+        before, secured = self._peers, dict.fromkeys(each for each in peers if each.certificate)
+        self._peers = {each: before.pop(each) if each in before else self._new_peer(each) for each in secured}
+        for peer in before.values():
+            self._disconnect(peer, "removed")
+            for channel in peer.handshakes:
+                channel.socket.close()
+
+    def _new_peer(self, peer: SyncPeer) -> _Peer:
+        if self._identity is None:
+            return _Peer(error="this gateway has no key")
+        try:
+            ours, theirs = ip_address(self._wanted.address), ip_address(peer.address)
+            if ours.version != theirs.version:
+                return _Peer(error=f"its lan.address {theirs} is not an IPv{ours.version} address")
+            dial = int(ours) < int(theirs)
+            return _Peer(self._identity.context(peer.certificate, server=not dial), dial)
+        except (ValueError, ssl.SSLError) as error:
+            return _Peer(error=f"invalid address or certificate: {error}")
+
+    def reset(self, reason: str) -> None:
+        """Close all sync sessions and discard their queued data. Each peer then reconnects with a full resync."""
+        for peer in self._peers.values():
+            self._disconnect(peer, reason)
+
+    def tick(self, now: float) -> None:
+        """Send keepalives, close timed-out TLS connections and redial disconnected peers. Called once a second."""
+        for known, peer in self._peers.items():
+            for channel in [each for each in peer.handshakes if now - each.opened_s > SILENT_S]:
+                self._abandon(peer, channel, f"no reply on TCP port {PORT}")
+            try:
+                if peer.session is not None:
+                    peer.session.keep_alive(now)
+                elif peer.dial and not peer.handshakes:
+                    self._connect(peer, known.address)
+            except OSError as error:
+                self._disconnect(peer, str(error))
+
+    def peers(self, now: float) -> dict[str, PeerStatus]:
+        """Return the sync status of each peer gateway that uses TLS, by name."""
+        return {
+            known.name: PeerStatus(known.address, peer.session.state(now), round(peer.session.lag_s(now), 4))
+            if peer.session is not None
+            else PeerStatus(known.address, SyncState.SILENT, error=peer.error)
+            for known, peer in self._peers.items()
+        }
+
+    def watches(self) -> Iterator[Watch]:
+        """Yield (socket, poll events, handler) for each session, each unfinished TLS handshake and the listener."""
+        for peer in self._peers.values():
+            if peer.session is not None:
+                channel = peer.session.channel
+                yield channel.socket, channel.events, partial(self._exchange, peer, peer.session)
+            for channel in peer.handshakes:
+                yield channel.socket, channel.events, partial(self._handshake, peer, channel)
+        if self._listener is not None:
+            yield self._listener, select.POLLIN, partial(self._accept, self._listener)
+
+    def _socket(self, port: int) -> socket.socket:
+        address = self._wanted.address
+        opened = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+        try:
+            opened.setblocking(False)
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, self._wanted.interface.encode())
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BUFFER_BYTES)
+            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            opened.bind((address, port))
+        except OSError as error:
+            opened.close()
+            raise OSError(error.errno, f"cannot bind TCP port {port} on {address}: {error.strerror}") from error
+        return opened
+
+    def _connect(self, peer: _Peer, address: str) -> None:
+        assert peer.context is not None
+        connection = self._socket(0)
+        if (code := connection.connect_ex((address, PORT))) not in (0, errno.EINPROGRESS):
+            connection.close()
+            raise OSError(code, os.strerror(code))
+        peer.handshakes.append(Channel(connection, peer.context, self._clock.now()))
+
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            connection, (address, *_) = listener.accept()
+        except (BlockingIOError, ConnectionError):
+            return
+        peer = next((peer for known, peer in self._peers.items() if known.address == address), None)
+        if peer is None or peer.context is None or peer.dial:
+            self._status.strange += 1
+            connection.close()
+            return
+        if len(peer.handshakes) == _MAX_HANDSHAKES:
+            self._abandon(peer, peer.handshakes[0], "too many unfinished handshakes")
+        connection.setblocking(False)
+        peer.handshakes.append(Channel(connection, peer.context, self._clock.now()))
+
+    def _handshake(self, peer: _Peer, channel: Channel) -> None:
+        try:
+            channel.handshake()
+        except OSError as error:
+            self._abandon(peer, channel, str(error))
+        if channel.authenticated:
+            peer.handshakes.remove(channel)
+            self._disconnect(peer, "reconnected")
+            peer.session = Session(channel, self._replicator, self._clock.now())
+
+    def _exchange(self, peer: _Peer, session: Session) -> None:
+        try:
+            session.exchange(self._clock.now())
+        except (OSError, ValueError) as error:
+            self._disconnect(peer, str(error))
+
+    def _abandon(self, peer: _Peer, channel: Channel, reason: str) -> None:
+        self._status.strange += not peer.dial
+        peer.handshakes.remove(channel)
+        peer.error = reason
+        channel.socket.close()
+
+    def _disconnect(self, peer: _Peer, reason: str) -> None:
+        if peer.session is not None:
+            self._status.lost += 1
+            # A reset, or the kernel would deliver outdated entries once the peer is reachable again.
+            peer.session.channel.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            peer.session.channel.socket.close()
+        peer.session, peer.error = None, reason

@@ -1,0 +1,190 @@
+"""Decides which conntrack entries to send to peer gateways, install and delete, independently of the transport.
+
+- A replica gets the original's remaining timeout, so both expire together. Packets extend a timeout without an event;
+  periodic scans find those entries and send them again.
+- The gateway that serves a flow is authoritative. It announces early deletions, and takes nothing from a peer's scan.
+  If a peer lists a flow that has ended, it replies with a deletion instead of restoring the flow.
+- Elsewhere the entry with the later packet wins, so a gateway that returns with an old table does no harm.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+
+from dataplane.conntrack import wire
+from dataplane.conntrack.control import Filter, Prefixes, Sharing, Status
+from dataplane.conntrack.table import TOLERANCE_S, Events, Table
+from dataplane.conntrack.wire import Connection
+from fsm.ports import Clock
+
+LIST_EVERY_S, ALL_EVERY_S = 20.0, 120.0
+"""The longest time between two scans, and between two full resyncs, which repair whatever was missed."""
+_REFRESH_BELOW_S = 3600
+"""A replica with more time left than this is extended only by the next full resync."""
+_MAX_TENANTS = 2000
+
+
+@dataclass
+class _Scan:
+    full: bool
+    unseen: set[object]
+    outdated: set[object] = field(default_factory=set)
+    """Keys that have changed since the kernel prepared the next part of the dump."""
+    tenants: Counter[bytes] = field(default_factory=Counter)
+    ports: Counter[tuple[int, bytes, bytes, bytes]] = field(default_factory=Counter)
+
+
+class Replicator:
+    """Tracks which entries of the local conntrack table were sent to or received from peer gateways.
+
+    Methods return encoded records for the caller to send, and update the counters in `status`.
+    """
+
+    def __init__(self, table: Table, wanted: Sharing, status: Status, clock: Clock) -> None:
+        self._table, self._status, self._clock, self.mask = table, status, clock, wanted.mask
+        self._expiry_s: dict[object, float] = {}
+        """By key, when the entry expires as it was last sent or received."""
+        self._replicas: set[object] = set()
+        self._scan: _Scan | None = None
+        self.lost_replicas = False
+        """Set when something else has deleted entries that another gateway serves."""
+        self.configure(wanted)
+
+    def configure(self, wanted: Sharing) -> None:
+        """Set which flows are replicated, and which of them this gateway serves."""
+        self._filter, self._active = Filter(wanted), Prefixes(wanted.active)
+
+    @property
+    def scanning(self) -> bool:
+        """Whether a scan of the local conntrack table is in progress."""
+        return self._scan is not None
+
+    def on_events(self, events: Events) -> tuple[list[bytes], list[bytes]]:
+        """Convert kernel conntrack events into the encoded (entries, deletions) to send to peer gateways."""
+        now, entries, deletions = self._clock.now(), [], []
+        for one in events.changed:
+            if one in self._filter:
+                self._remember(one.key, now + self._table.replica_timeout_s(wire.NEWS, one), replica=False)
+                entries.append(wire.pack(wire.NEWS, one, self.mask))
+        for one in events.destroyed:
+            if (left_s := self._forget(one.key) - now) <= TOLERANCE_S:
+                continue
+            if one.answered in self._active:
+                deletions.append(self._deletion(one, int(left_s)))
+            else:
+                self.lost_replicas = True
+        return entries, deletions
+
+    def begin_scan(self, *, full: bool) -> None:
+        """Start scanning the conntrack table for entries to send: all if `full`, else those with a changed timeout."""
+        self._scan = _Scan(full, set(self._expiry_s))
+        self._table.begin_list()
+
+    def continue_scan(self) -> list[bytes]:
+        """Read the next part of the conntrack table dump, and return the encoded entries to send to peers."""
+        scan, now, records = self._scan, self._clock.now(), []
+        assert scan is not None
+        entries, complete = self._table.listed()
+        for one in entries:
+            if one not in self._filter:
+                continue
+            scan.unseen.discard(key := one.key)
+            if self._filter.of_tenant(one):
+                scan.tenants[one.source] += 1
+                scan.ports[one.protocol, one.answered, one.answering, one.answering_port] += 1
+            if key not in scan.outdated and (age_s := self._age_to_send(one, now, scan.full)) is not None:
+                records.append(wire.pack(age_s, one, self.mask))
+        scan.outdated.clear()
+        if complete:
+            self._scan = None
+            for gone in scan.unseen:
+                self._forget(gone)
+            self._count_tenants(scan)
+        return records
+
+    def _age_to_send(self, one: Connection, now: float, full: bool) -> int | None:
+        """Return the age to send to peers with a conntrack entry, or None if their replicas need no refresh.
+
+        The age is the seconds since the entry's last packet, or `wire.COPY` for an unused replica.
+        """
+        if self._is_unused_replica(one):
+            return wire.COPY if full else None
+        key, age_s = one.key, self._table.age_s(one)
+        timeout_s, left_s = self._table.replica_timeout_s(age_s, one), self._expiry_s.get(key, 0.0) - now
+        if not full and (abs(timeout_s - left_s) <= TOLERANCE_S or timeout_s > left_s > _REFRESH_BELOW_S):
+            return None
+        self._remember(key, now + timeout_s, replica=False)
+        return age_s
+
+    def install(self, received: Iterable[tuple[int, Connection]]) -> list[bytes]:
+        """Write a peer's (age, entry) pairs to the local conntrack table.
+
+        Returns encoded deletions to send back, for flows that this gateway serves and that have already ended.
+        """
+        accepted: dict[object, tuple[int, Connection]] = {}
+        unknown = []
+        for age_s, one in received:
+            if one not in self._filter:
+                continue
+            self._status.taken += 1
+            # Live events always count: during a move, the last packets still pass the former owner.
+            if age_s != wire.NEWS and one.answered in self._active:
+                if one.key not in self._expiry_s:
+                    unknown.append(one)
+            elif timeout_s := self._table.replica_timeout_s(age_s, one):
+                live = accepted.get(key := one.key, (0,))[0] == wire.NEWS
+                entry = one if timeout_s == one.timeout_s else one._replace(timeout_s=timeout_s)
+                accepted[key] = wire.NEWS if live else age_s, entry
+        now = self._clock.now()
+        for one in self._table.put(tuple(accepted.values()), self._is_unused_replica):
+            self._remember(one.key, now + one.timeout_s, replica=True)
+        return [self._deletion(one, 0) for one in self._table.missing(unknown)]
+
+    def delete(self, received: Iterable[Connection]) -> None:
+        """Delete the local conntrack entries of flows that ended on a peer, unless this gateway serves or used them.
+
+        An entry also counts as unused if its timeout matches the peer's. That covers replicas installed before this
+        process started, and flows that have been idle since their pool moved.
+        """
+        entries = [one for one in received if one in self._filter and one.answered not in self._active]
+        ended = [
+            ours
+            for one, ours in zip(entries, self._table.get(entries), strict=True)
+            if ours is not None and ours.translated == one.translated
+            if self._is_unused_replica(ours) or abs(ours.timeout_s - one.timeout_s) <= TOLERANCE_S
+        ]
+        self._table.delete(ended)
+        for one in ended:
+            self._forget(one.key)
+
+    def _deletion(self, one: Connection, left_s: int) -> bytes:
+        state = wire.CLOSED if one.protocol == wire.TCP else 0  # DESTROY events may have none
+        return wire.pack(wire.NEWS, one._replace(state=state, timeout_s=left_s), self.mask)
+
+    def _is_unused_replica(self, one: Connection) -> bool:
+        """Return whether the entry came from a peer and no local packet has changed its timeout since."""
+        key = one.key
+        return key in self._replicas and abs(self._clock.now() + one.timeout_s - self._expiry_s[key]) <= TOLERANCE_S
+
+    def _remember(self, key: object, expiry_s: float, *, replica: bool) -> None:
+        self._expiry_s[key] = expiry_s
+        (self._replicas.add if replica else self._replicas.discard)(key)
+        if self._scan is not None:
+            self._scan.outdated.add(key)
+            self._scan.unseen.discard(key)
+
+    def _forget(self, key: object) -> float:
+        """Stop tracking the flow `key`, and return its recorded expiry time, or 0 if it was not tracked."""
+        self._replicas.discard(key)
+        if self._scan is not None:
+            self._scan.outdated.add(key)
+        return self._expiry_s.pop(key, 0.0)
+
+    def _count_tenants(self, scan: _Scan) -> None:
+        status = self._status
+        status.tenants = {str(ip_address(inner)): count for inner, count in scan.tenants.most_common(_MAX_TENANTS)}
+        status.ports, status.busiest = 0, ""
+        for (protocol, public, service, port), count in scan.ports.most_common(1):
+            towards = f"{ip_address(service)} port {int.from_bytes(port)} ({'TCP' if protocol == wire.TCP else 'UDP'})"
+            status.ports, status.busiest = count, f"{ip_address(public)} towards {towards}"

@@ -1,0 +1,52 @@
+"""Deletes conntrack entries that contradict the current DNAT rules. The functions block, and raise OSError.
+
+NAT is decided by a flow's first packet. A UDP client that keeps sending would keep that decision forever.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from ipaddress import ip_address
+
+from dataplane.conntrack import query, wire
+from dataplane.conntrack.wire import Connection
+from fsm.records.forwarding import PortRule
+
+_DESTINATION_NAT = 0x20
+"""IPS_DST_NAT"""
+_NUMBERS = {"tcp": wire.TCP, "udp": wire.UDP}
+
+
+def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Collection[str] = ()) -> None:
+    """Delete the conntrack entries made obsolete by changing the DNAT rules from `before` to `now`.
+
+    If only a port's target changed, its TCP connections are kept so they can finish. `own` lists this host's addresses.
+    """
+
+    def outdated(flow: Connection) -> bool:
+        actual = str(ip_address(flow.answering)), int.from_bytes(flow.answering_port)
+        if _target(before, flow, own) != actual:
+            return False
+        wanted = _target(now, flow, own)
+        return wanted is None or (wanted != actual and flow.protocol == wire.UDP)
+
+    if set(before) - set(now):
+        query.delete(list(filter(outdated, query.entries(_DESTINATION_NAT, _DESTINATION_NAT))))
+
+
+def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None:
+    """Delete the conntrack entries of unanswered UDP flows that match a DNAT rule but were not translated.
+
+    Such flows began before the rule existed, for example during boot. `own` lists this host's addresses.
+    """
+    if udp := [rule for rule in rules if rule.protocol == "udp"]:
+        unanswered = query.entries(0, _DESTINATION_NAT | wire.SEEN_REPLY)
+        query.delete([flow for flow in unanswered if _target(udp, flow, own)])
+
+
+def _target(rules: Iterable[PortRule], flow: Connection, own: Collection[str]) -> tuple[str, int] | None:
+    port = int.from_bytes(flow.target_port)
+    for rule in rules:
+        if rule.port <= port <= rule.end_port and _NUMBERS[rule.protocol] == flow.protocol:
+            address = ip_address(flow.target)
+            if address.version == rule.version and str(address) in ((rule.address,) if rule.address else own):
+                return rule.to, rule.translated(port)
+    return None

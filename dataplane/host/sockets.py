@@ -1,0 +1,75 @@
+"""Reads the ports that this host listens on, and the source address that it uses towards the internet."""
+
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+from typing import NamedTuple
+
+from fsm.records.forwarding import PortRule
+
+REMOTE = {4: "198.51.100.77", 6: "2001:db8:c11e::77"}
+"""Stand-ins for a client in route lookups. Nothing is sent to them."""
+_LISTENING = {"tcp": "0A", "udp": "07"}
+"""The states in /proc/net of a listening TCP socket and of an unconnected UDP socket."""
+_IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC = 72, 2
+
+
+class Listener(NamedTuple):
+    """A socket that accepts traffic from any peer."""
+
+    protocol: str
+    address: str
+    port: int
+
+
+def listeners(protocols: Iterable[str]) -> list[Listener]:
+    """Return this network namespace's `tcp` or `udp` listeners, except those on loopback. Blocks briefly."""
+    return [each for protocol in protocols for suffix in ("", "6") for each in _read(protocol, suffix)]
+
+
+def _read(protocol: str, suffix: str) -> Iterator[Listener]:
+    with suppress(FileNotFoundError), Path(f"/proc/thread-self/net/{protocol}{suffix}").open() as table:
+        next(table)
+        for line in table:
+            _, local, _, state, _ = line.split(maxsplit=4)
+            if state == _LISTENING[protocol]:
+                words, _, port = local.partition(":")
+                packed = b"".join(struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8))
+                address = getattr(ip_address(packed), "ipv4_mapped", None) or ip_address(packed)
+                if not (address.is_loopback or address.is_multicast):
+                    yield Listener(protocol, str(address), int(port, 16))
+            elif protocol == "tcp":
+                return  # the kernel lists listeners before connections
+
+
+def ports_in_use(rule: PortRule, found: Iterable[Listener]) -> list[int]:
+    """Return the local listening ports whose traffic the DNAT `rule` would divert.
+
+    The rule's address must be empty or belong to this host. A socket on `::` counts for IPv4 too, because /proc does
+    not show whether it is IPv6-only.
+    """
+
+    def reached(address: str) -> bool:
+        same_family = (":" in address) == (rule.version == 6)
+        return address == "::" or (
+            same_family and (rule.address in ("", address) or ip_address(address).is_unspecified)
+        )
+
+    return sorted(
+        {x.port for x in found if x.protocol == rule.protocol and x.port in rule.ports and reached(x.address)}
+    )
+
+
+def default_source(version: int, *, stable: bool = False) -> str:
+    """Return the source address of the default route, or "" without one. `stable` avoids temporary IPv6 addresses."""
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+        if stable and version == 6:
+            sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC)
+        sock.connect((REMOTE[version], 9))
+        if not ip_address(source := str(sock.getsockname()[0])).is_link_local:
+            return source
+    return ""

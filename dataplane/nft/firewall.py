@@ -1,0 +1,246 @@
+"""Static evaluation of a host's firewall for a class of packets. Pure.
+
+Matches have three values: true for every packet of the class, false for every packet, or None. Both branches of a None
+are followed, so a class counts as blocked only if no rule could accept any packet of it.
+"""
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+
+from dataplane.nft.listing import Chain, FilterRule, Match, base_chains, port_redirects
+from fsm.overlap import Span, meet, span
+
+_PRIVATE = tuple(map(span, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
+_NO_CLIENTS = tuple(map(span, ("127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "fe80::/10", "ff00::/8")))
+_PROTOCOLS = {"1": "icmp", "6": "tcp", "17": "udp", "58": "ipv6-icmp", "icmpv6": "ipv6-icmp"}
+_PER_CLIENT = re.compile(r"saddr|sport|limit|recent|ct count|quota|match \"?(set|geoip)|tcp option|ttl|hoplimit")
+
+
+@dataclass(frozen=True, slots=True)
+class Packets:
+    """Describes a class of packets to evaluate against firewall rules.
+
+    An empty or None field is unknown; `iif` and `oif` list the possible interfaces.
+    """
+
+    version: int
+    protocol: str = "tcp"
+    iif: tuple[str, ...] = ()
+    oif: tuple[str, ...] = ()
+    saddr: Span | None = None
+    daddr: Span | None = None
+    sport: int | None = None
+    dport: int | None = None
+    reply: bool = False
+    dnat: bool | None = None
+    public: bool = False
+    """Whether an unknown address lies outside the private ranges."""
+    not_via: str = ""
+    """An unknown interface is not loopback, and its name does not start with this."""
+    asymmetric: bool | None = None
+    """Whether the route to the source leads through another interface than `iif`."""
+
+    def replies(self) -> "Packets":
+        """Return the packet class of the reply direction, with interfaces, addresses and ports swapped."""
+        turned = self.oif, self.iif, self.daddr, self.saddr, self.dport, self.sport
+        return Packets(
+            self.version, self.protocol, *turned, reply=True, dnat=self.dnat, public=self.public, not_via=self.not_via
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Drop:
+    """A rule that drops or rejects, or the policy of a base chain."""
+
+    base: Chain
+    chain: Chain
+    rule: FilterRule | None = None
+
+    def __str__(self) -> str:
+        what = f"rule {self.rule.handle} ({self.rule.text[:80]})" if self.rule else "the policy"
+        return f"{what} of chain {self.chain.name} in table {self.chain.family} {self.chain.table}"
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The result of evaluating a host's firewall for a class of packets: whether and where they may be dropped."""
+
+    blocked: Drop | None = None
+    """Set if no packet of the class can pass."""
+    drops: list[Drop] = field(default_factory=list)
+    """Every place that may drop some of them."""
+    divided: bool = False
+    """Whether a rule matched only a part of an address range: narrower ranges may have other outcomes."""
+    per_client: bool = False
+    """Whether the verdict may depend on the sender, as with allowlists, bans and rate limits."""
+
+
+class Firewall:
+    """A host's filter chains other than bgplb's own, parsed from `nft list ruleset` for static evaluation."""
+
+    def __init__(self, listing: str = "") -> None:
+        self.chains = base_chains(listing)
+        self._untracked = bool(re.search(r'notrack|NOTRACK|target "?CT', listing))
+
+    def distinct_ports(self, first: int, last: int) -> list[int]:
+        """Split `first`..`last` into port ranges that the rules treat alike, and return the first port of each."""
+        if first == last:
+            return [first]
+        chains = {chain for base in self.chains for chain in base.siblings.values()}
+        matches = (m for chain in chains for rule in chain.rules for m in rule.matches if m.key.endswith("port"))
+        named = {int(end) for match in matches for value in match.values for end in value.split("-") if end.isdigit()}
+        return sorted({first, *(port for each in named for port in (each, each + 1) if first <= port <= last)})
+
+    def evaluate(self, packets: Packets, *hooks: str) -> Outcome:
+        """Return whether and where the base chains on these netfilter hooks drop `packets`.
+
+        A packet passes only if every base chain accepts it.
+        """
+        walk = _Walk(packets, self._untracked)
+        families = ("inet", "ip" if packets.version == 4 else "ip6")
+        for base in (c for hook in hooks for c in self.chains if c.hook == hook and c.family in families):
+            if not walk.passes(base):
+                walk.outcome.blocked = walk.outcome.drops[-1]
+                break
+        return walk.outcome
+
+
+class _Walk:
+    def __init__(self, packets: Packets, untracked: bool) -> None:
+        self._given, self._packets, self.outcome = packets, packets, Outcome()
+        self._states = ("established" if packets.reply else "new", *(["untracked"] if untracked else []))
+        self._known: dict[tuple[Chain, Chain], set[str]] = {}
+
+    def passes(self, base: Chain) -> bool:
+        given = self._given
+        translated = base.hook == "prerouting" and base.after_dnat and given.dnat is not False
+        self._packets = replace(given, daddr=None) if translated else given
+        ends = self._ends(base, base)
+        if "return" in ends and base.policy == "drop":
+            self.outcome.drops.append(Drop(base, base))
+            return "accept" in ends
+        return bool(ends)
+
+    def _ends(self, base: Chain, chain: Chain | None) -> set[str]:
+        """Return the verdicts other than drop that the evaluated packets can get from `chain`: `accept`, `return`."""
+        if chain is None:
+            return {"accept", "return"}
+        if (base, chain) in self._known:
+            return self._known[base, chain]
+        ends = self._known[base, chain] = set()
+        for rule in chain.rules:
+            matched = self.applies(rule)
+            if matched is False:
+                continue
+            if rule.verdict == "drop":
+                self.outcome.drops.append(Drop(base, chain, rule))
+            elif rule.verdict in ("jump", "goto"):
+                below = self._ends(base, chain.siblings.get(rule.target))
+                if rule.verdict == "jump" and "return" in below:
+                    ends |= below - {"return"}
+                    if "accept" not in below and not self.outcome.drops:
+                        continue  # it only logs or counts
+                    matched = None
+                else:
+                    ends |= below
+            else:
+                ends.add(rule.verdict)
+            if matched:
+                return ends
+            self.outcome.per_client |= bool(_PER_CLIENT.search(rule.text))
+        ends.add("return")
+        return ends
+
+    def applies(self, rule: FilterRule) -> bool | None:
+        """Return True if the rule matches all of the evaluated packets, False if none, otherwise None."""
+        certain = not rule.opaque
+        for match in rule.matches:
+            found = None if match.values[0].startswith("@") else self._matches(match)
+            if found is match.negated:
+                return False
+            certain = certain and found is not None
+        return certain or None
+
+    def _matches(self, match: Match) -> bool | None:
+        packets, values, name = self._packets, match.values, match.key.split()[-1]
+        if name in ("saddr", "daddr"):
+            return self._address(getattr(packets, name), values)
+        if name in ("sport", "dport"):
+            return _port(getattr(packets, name), values)
+        if name[:3] in ("iif", "oif"):
+            return self._interface(getattr(packets, name[:3]), values)
+        if name in ("l4proto", "protocol", "nexthdr"):
+            return packets.protocol in (_PROTOCOLS.get(value, value) for value in values)
+        return {
+            "nfproto": f"ipv{packets.version}" in values,
+            "state": _agreed(state in values for state in self._states),
+            "fib": packets.asymmetric,
+            "status": packets.dnat if values == ("dnat",) else None,
+            "direction": ("reply" if packets.reply else "original") in values,
+            "type": ("echo-reply" if packets.reply else "echo-request") in values,
+        }[name]
+
+    def _interface(self, devices: tuple[str, ...], values: tuple[str, ...]) -> bool | None:
+        excluded = self._packets.not_via
+        if not devices and excluded and all(value == "lo" or value.startswith(excluded) for value in values):
+            return False
+        return _agreed(any(_named(device, value) for value in values) for device in devices)
+
+    def _address(self, addresses: Span | None, values: tuple[str, ...]) -> bool | None:
+        ranges = _ranges(values)
+        if not ranges:
+            return None
+        if addresses is None:
+            excluded = (*_NO_CLIENTS, *(_PRIVATE if self._packets.public else ()))
+            return False if all(_within(each, excluded) for each in ranges) else None
+        if _within(addresses, ranges):
+            return True
+        partly = any(meet(addresses, each) for each in ranges)
+        self.outcome.divided |= partly
+        return None if partly else False
+
+
+def redirected_port(listing: str, addresses: Iterable[str], protocol: str, ports: range) -> tuple[int, str] | None:
+    """Return one of `ports` that a foreign NAT rule redirects on one of the local `addresses`, and that rule."""
+    destinations = [each for each in map(span, addresses) if not _within(each, (*_NO_CLIENTS, span("::1")))]
+    for where, rule in port_redirects(listing):
+        starts = (value.split("-")[0] for m in rule.matches if m.key.endswith("dport") for value in m.values)
+        for port in (max(int(start), ports[0]) for start in starts if start.isdigit() and int(start) <= ports[-1]):
+            classes = (Packets(to[0], protocol, daddr=to, dport=port, not_via="bgplb-") for to in destinations)
+            if any(_Walk(packets, untracked=False).applies(rule) is not False for packets in classes):
+                return port, where
+    return None
+
+
+def is_private(addresses: Span) -> bool:
+    """Return whether an address range lies within RFC 1918, carrier-grade NAT or IPv6 unique local space."""
+    return _within(addresses, _PRIVATE)
+
+
+def _within(inner: Span, ranges: Iterable[Span]) -> bool:
+    return any(inner[0] == version and first <= inner[1] and inner[2] <= last for version, first, last in ranges)
+
+
+@lru_cache(maxsize=4096)
+def _ranges(values: tuple[str, ...]) -> tuple[Span, ...]:
+    try:
+        return tuple((*span(value.split("-")[0])[:2], span(value.split("-")[-1])[2]) for value in values)
+    except ValueError:
+        return ()
+
+
+def _port(port: int | None, values: tuple[str, ...]) -> bool | None:
+    if port is None or not all(value.replace("-", "").isdigit() for value in values):
+        return None
+    return any(int(value.split("-")[0]) <= port <= int(value.split("-")[-1]) for value in values)
+
+
+def _named(device: str, pattern: str) -> bool:
+    return device.startswith(pattern[:-1]) if pattern.endswith("*") else device == pattern
+
+
+def _agreed(results: Iterable[bool]) -> bool | None:
+    found = set(results)
+    return found.pop() if len(found) == 1 else None

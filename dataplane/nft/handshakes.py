@@ -1,0 +1,146 @@
+"""The table ``inet bgplb_path``: it counts TCP handshakes before and after the host's firewall, and drops nothing.
+
+Packets without SYN cost one comparison per hook. The rules name no pool, and need no conntrack on an edge.
+"""
+
+import json
+import struct
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from dataplane.host.namespace import entered
+from dataplane.host.programs import run
+from dataplane.rtnetlink.query import DUMP, Queries
+from dataplane.rtnetlink.wire import attributes
+
+TABLE = "bgplb_path"
+REMOVAL = f"add table inet {TABLE}\ndelete table inet {TABLE}\n"
+COUNTERS = ("requests_in", "known_in", "requests_out", "replies_in", "replies_out")
+"""Each exists per IP version, as `replies_in6`. `known_in`: requests for a service that replied in the last hour."""
+
+_SYN, _SYN_ACK = (f"tcp flags & (fin|syn|rst|ack) == {flags}" for flags in ("syn", "syn|ack"))
+_NETLINK_NETFILTER, _GETGEN, _GETOBJ, _INET = 12, 10 << 8 | 16, 10 << 8 | 19, b"\x01\0\0\0"
+_GEN_ID, _OBJ_TABLE, _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 1, 1, 2, 4, 2
+
+
+def edge_table(prefix: str) -> str:
+    """Render the nft table that counts TCP handshakes on an edge whose tunnel names start with `prefix`."""
+    inward, outward = f'oifname "{prefix}*"', f'iifname "{prefix}*"'
+    return _table(
+        {
+            "prerouting priority -350": _count(f"{_SYN_ACK} {outward} fib daddr type != local", "replies_in"),
+            "forward priority -500": [*_requests(inward, outward), f"{_SYN} {inward} update @links {{ iifname }}"],
+            "postrouting priority -500": ["fib saddr type local return", *_leaving(inward, outward)],
+        }
+    )
+
+
+def gateway_table(prefix: str, probe_device: str, mask: int, marks: Iterable[int]) -> str:
+    """Render the nft table that counts TCP handshakes on a gateway.
+
+    Probes and service checks, which cross `probe_device`, are not counted.
+    """
+    inward, outward = f'iifname "{prefix}*"', f'oifname "{prefix}*"'
+    probes = [f'{direction}ifname "{probe_device}" return' for direction in "io"]
+    reply = f"{_SYN_ACK} ct direction reply ct mark & {mask} == {{ {', '.join(map(str, marks))} }}"
+    bypass = f'{reply} oifname != "{prefix}*" update @links {{ oifname }}'
+    return _table(
+        {
+            "prerouting priority -190": [probes[0], *_count(reply, "replies_in")],
+            "output priority -190": _count(reply, "replies_in"),
+            "forward priority -500": [*probes, *_requests(inward, outward)],
+            "postrouting priority -500": [*probes, *_leaving(inward, outward), bypass],
+        }
+    )
+
+
+def _count(match: str, counter: str) -> list[str]:
+    return [f"meta nfproto ipv{version} {match} counter name {counter}{version}" for version in (4, 6)]
+
+
+def _requests(inward: str, outward: str) -> list[str]:
+    """Build nft rules that count clients' SYNs and record which services are requested and which reply.
+
+    SYNs are counted after routing, which has discarded expiring TTLs and addresses that nothing serves.
+    """
+    rules = _count(f"{_SYN} {inward}", "requests_in")
+    for v, ip in ((4, "ip"), (6, "ip6")):
+        service = f"{ip} daddr . tcp dport"
+        rules.append(f"{_SYN_ACK} {outward} update @known{v} {{ {ip} saddr . tcp sport }}")
+        rules.append(f"{_SYN} {inward} {service} @known{v} counter name known_in{v} update @asked{v} {{ {service} }}")
+    return rules
+
+
+def _leaving(inward: str, outward: str) -> list[str]:
+    return [*_count(f"{_SYN} {inward}", "requests_out"), *_count(f"{_SYN_ACK} {outward}", "replies_out")]
+
+
+def _table(hooks: dict[str, list[str]]) -> str:
+    lines = [f"counter {name}{version} {{ }}" for name in COUNTERS for version in (4, 6)]
+    sets = [("links", "ifname", 16, "15s")]
+    for version in (4, 6):
+        service = f"ipv{version}_addr . inet_service"
+        sets += [(f"known{version}", service, 4096, "1h"), (f"asked{version}", service, 16, "15s")]
+    lines += [f"set {n} {{ type {key}; size {size}; flags dynamic,timeout; timeout {t}; }}" for n, key, size, t in sets]
+    for hook, rules in hooks.items():
+        name = hook.split()[0]
+        lines += [f"chain {name}_syn {{", *rules, "}"]
+        lines.append(f"chain {name} {{ type filter hook {hook}; tcp flags syn goto {name}_syn; }}")
+    return "\n".join([f"{REMOVAL}table inet {TABLE} {{", *lines, "}\n"])
+
+
+class Handshakes:
+    """Installs and reads the nft table that counts TCP handshakes, and lists the host's whole rule set.
+
+    Methods raise DataplaneError. Only the async ones run the nft program.
+    """
+
+    def __init__(self, namespace: str | None = None) -> None:
+        self._namespace, self._queries = namespace, Queries(_NETLINK_NETFILTER, namespace)
+
+    async def apply(self, table: str) -> None:
+        """Run the nft script `table`, which replaces the handshake counter table or, if it is `REMOVAL`, deletes it."""
+        await run("nft", "-f", "-", stdin=table, namespace=self._namespace)
+
+    async def listing(self) -> str:
+        """The host's whole rule set, in the form that `dataplane.nft.listing` parses."""
+        options = "--handle", "--stateless", "--terse"
+        return await run("nft", *options, "list", "ruleset", namespace=self._namespace, deadline_s=30.0)
+
+    async def services(self, version: int) -> list[tuple[str, int]]:
+        """Return (address, port) of services that got a SYN in the last 15 s and had replied in the hour before."""
+        return sorted(tuple(each["concat"]) for each in await self._elements(f"asked{version}"))
+
+    async def devices(self) -> list[str]:
+        """Return the interfaces on which SYNs recently entered an edge, or SYN-ACKs bypassed a gateway's tunnels."""
+        return sorted(await self._elements("links"))
+
+    async def _elements(self, name: str) -> list[Any]:
+        listing = await run("nft", "-j", "list", "set", "inet", TABLE, name, namespace=self._namespace)
+        return [each["elem"]["val"] for each in json.loads(listing)["nftables"][-1]["set"].get("elem", ())]
+
+    def generation(self) -> bytes:
+        """Return the nftables generation ID, which changes with every transaction."""
+        return dict(attributes(self._queries.ask(_GETGEN, bytes(4), {})[0], 4))[_GEN_ID]
+
+    def counters(self) -> dict[str, int]:
+        """Return the SYN and SYN-ACK packet counts by nft counter name; empty if the counter table is not installed."""
+        found = {}
+        for body in self._queries.ask(_GETOBJ, _INET, {_OBJ_TABLE: f"{TABLE}\0".encode()}, DUMP):
+            fields = dict(attributes(body, 4))
+            packets = dict(attributes(fields[_OBJ_DATA], 0))[_COUNTER_PACKETS]
+            found[fields[_OBJ_NAME].rstrip(b"\0").decode()] = struct.unpack(">Q", packets)[0]
+        return found
+
+    def legacy(self, version: int) -> bool:
+        """Whether iptables-legacy has a filter table, which nft can't list."""
+        name = "ip_tables_names" if version == 4 else "ip6_tables_names"
+        with suppress(OSError), entered(self._namespace):
+            return "filter" in Path("/proc/thread-self/net", name).read_text().split()
+        return False
+
+    def close(self) -> None:
+        """Close the netlink socket, leaving the nft counter table installed."""
+        self._queries.close()

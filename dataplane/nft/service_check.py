@@ -1,0 +1,28 @@
+"""Builds the nftables rules that masquerade health checks. No I/O.
+
+Some pools source-NAT their clients to a floating LAN address that only the owner holds. Their health checks use the
+gateway's own address instead, so that standbys get replies too. Checks of other pools get the same NAT as clients.
+"""
+
+from collections.abc import Iterable
+
+from dataplane.nft.rules import chain, is_, meta, parts_of, rules, ruleset_of
+
+_BEFORE_SESSIONS = 98
+
+
+def with_checks(ruleset: str | None, came_in: str, addresses: Iterable[str]) -> str | None:
+    """Return `ruleset` with added rules that masquerade health checks arriving on `came_in` for `addresses`."""
+    given = [
+        [
+            is_(meta("iifname"), came_in),
+            is_({"ct": {"key": f"{'ip6' if ':' in address else 'ip'} daddr", "dir": "original"}}, address),
+            {"masquerade": None},
+        ]
+        for address in sorted(addresses)
+    ]
+    if not given:
+        return ruleset
+    chains, present = parts_of(ruleset) if ruleset else ({}, [])
+    own = chain("checks", "nat", "postrouting", _BEFORE_SESSIONS)
+    return ruleset_of([*chains.values(), own], [*present, *rules("checks", given)])

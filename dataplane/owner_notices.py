@@ -1,0 +1,97 @@
+"""Owner notices: UDP datagrams in which an edge tells a gateway whether it routes a pool to it.
+
+They travel inside the WireGuard tunnel, which authenticates them, and need neither etcd nor a leader. The edge also
+forwards Internet traffic into that tunnel, so only datagrams with TTL 255 count (RFC 5082). Both ends send from and to
+the same port, so that a stateful firewall on either takes what arrives for a reply and needs no rule.
+
+An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
+"""
+
+import socket
+import struct
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from hashlib import blake2s
+from typing import NamedTuple
+
+from dataplane.errors import KernelRefused
+from dataplane.host.readable import Readable
+
+PORT = 3779
+INTERVAL_S = 0.25
+"""The edge repeats its notices this often, and sends them at once after a move."""
+_MAGIC = b"bgo1"
+_RECORD = struct.Struct("!8sQ?")
+_PER_DATAGRAM, _READ_LIMIT = 64, 1024
+_IP_RECVTTL, _TTL = 12, 255
+_NOT_FORWARDED = [(socket.IPPROTO_IP, socket.IP_TTL, struct.pack("=i", _TTL))]
+
+
+class Notice(NamedTuple):
+    """An edge's message that tells a gateway whether it owns a pool in `epoch`. `pool` is the `pool_id` digest."""
+
+    pool: bytes
+    epoch: int
+    owner: bool
+
+
+def pool_id(name: str) -> bytes:
+    """Return the 8-byte digest of a pool's name that identifies the pool in an edge's ownership datagrams."""
+    return blake2s(name.encode(), digest_size=8).digest()
+
+
+class Channel:
+    """A UDP endpoint for the pool ownership notices that an edge sends to a gateway through their tunnel.
+
+    Received notices go to `on_notice`, or are discarded without it. The socket reopens if the interface is recreated.
+    """
+
+    def __init__(self, device: str, local: str, remote: str, on_notice: Callable[[Notice], None] | None = None) -> None:
+        self.ends, self._on_notice = (device, local, remote), on_notice
+        self._socket: socket.socket | None = None
+        self._cleanup = ExitStack()
+        self.refused = False
+        """The peer's port is closed: its agent is down or of an older release. The next notice resets this."""
+
+    def send(self, notices: Sequence[Notice] = ()) -> None:
+        """Send pool ownership notices to the other end of the tunnel, or a keepalive if `notices` is empty.
+
+        Errors are treated as packet loss and not raised: the gateway reports when notices stop arriving.
+        """
+        try:
+            link = self._socket or self._open()
+            link.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # a pending ICMP error would fail this send
+            for first in range(0, len(notices) or 1, _PER_DATAGRAM):
+                link.send(_MAGIC + b"".join(_RECORD.pack(*each) for each in notices[first : first + _PER_DATAGRAM]))
+        except (OSError, KernelRefused):
+            self.close()
+
+    def close(self) -> None:
+        """Close the socket. The next `send` opens a new one."""
+        self._cleanup.close()
+        self._socket = None
+
+    def _open(self) -> socket.socket:
+        device, local, remote = self.ends
+        link = self._socket = self._cleanup.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        link.setblocking(False)
+        link.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
+        link.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, _TTL)
+        link.setsockopt(socket.IPPROTO_IP, _IP_RECVTTL, 1)
+        link.bind((local, PORT))
+        link.connect((remote, PORT))
+        self._cleanup.callback(Readable(link.fileno(), lambda: self._read(link)).close)
+        return link
+
+    def _read(self, link: socket.socket) -> None:
+        for _ in range(_READ_LIMIT):
+            try:
+                data, ttl, _flags, _sender = link.recvmsg(2048, socket.CMSG_SPACE(4))
+            except OSError as error:
+                self.refused |= isinstance(error, ConnectionRefusedError)
+                return
+            magic, records = data[: len(_MAGIC)], data[len(_MAGIC) :]
+            if self._on_notice and ttl == _NOT_FORWARDED and magic == _MAGIC and not len(records) % _RECORD.size:
+                self.refused = False
+                for fields in _RECORD.iter_unpack(records):
+                    self._on_notice(Notice(*fields))

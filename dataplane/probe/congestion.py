@@ -1,0 +1,79 @@
+"""Tells a congested tunnel from a dead one, by its interface counters and the probes' delay. Pure."""
+
+from collections import deque
+from math import inf
+
+from dataplane.host.traffic import Traffic
+from dataplane.probe.window import WINDOW, ProbeWindow
+
+BULK_PACKETS, BULK_BYTES = 10, 3000
+"""Thresholds for client traffic: more than BFD, BGP and probes send through a tunnel in two intervals."""
+LOADED_BYTES_PER_S = 250_000
+PEAK_HALF_LIFE_S = 600.0
+LOSSES_UNDER_LOAD = 3
+QUIET_S = 0.3
+"""A live gateway sends a packet at least this often: the interval of a BFD session that is down."""
+LONGEST_SILENCE_S = 3.0
+"""The longest that other traffic can stand in for replies. After a one-way failure it may keep arriving forever."""
+HOLD_S = 10.0
+"""A path counts as congested for this long after the last sign, so that BGP and the loss rate can recover."""
+
+
+class Congestion:
+    """The congestion detector of one tunnel. Call `sample` once per probe interval."""
+
+    def __init__(self, interval_s: float, window: ProbeWindow) -> None:
+        self._interval_s, self._window = interval_s, window
+        self._hold_s = max(HOLD_S, 1.5 * WINDOW * interval_s)
+        self._samples: deque[tuple[float, Traffic]] = deque(maxlen=4)
+        self._arrival_s = (-inf, -inf)
+        """The last packet arrived between these two instants."""
+        self._rate_from: tuple[float, Traffic] | None = None
+        self._peaks = [0.0, 0.0]
+        """The highest recent rates, received and sent, in bytes per second."""
+        self._saturated_at_s = -inf
+
+    def sample(self, counters: Traffic, now: float) -> None:
+        """Record the tunnel's interface counters, and detect probe loss at a traffic rate near the recent peak."""
+        self._arrival_s = self._last_arrival(counters, now)
+        self._samples.append((now, counters))
+        then, before = self._rate_from = self._rate_from or (now, counters)
+        if (span_s := now - then) < QUIET_S:
+            return
+        self._rate_from = now, counters
+        moved = counters.received_bytes - before.received_bytes, counters.sent_bytes - before.sent_bytes
+        for direction, rate in enumerate(size / span_s for size in moved):
+            peak = self._peaks[direction] = max(rate, self._peaks[direction] * 0.5 ** (span_s / PEAK_HALF_LIFE_S))
+            # A policer drops without queueing. Loss near the peak rate is congestion; on a bad line the rate collapses.
+            if rate >= max(LOADED_BYTES_PER_S, peak / 2) and self._window.losses >= LOSSES_UNDER_LOAD:
+                self._saturated_at_s = now
+
+    def congested(self, now: float) -> bool:
+        """Whether the path recently had a standing queue, or lost probes under full load."""
+        return now - max(self._window.delay.queued_at_s, self._saturated_at_s) < self._hold_s
+
+    def excuses(self, counters: Traffic, last_reply_s: float, now: float) -> bool:
+        """Return whether the tunnel's counters show that the gateway is alive although probe replies are overdue.
+
+        Without congestion, only traffic received in the last two probe intervals counts. BFD takes as long to time out,
+        so this does not delay the detection of a power cut.
+        """
+        older = [sample for sample in self._samples if now - sample[0] >= self._interval_s]
+        if not older or now - last_reply_s >= LONGEST_SILENCE_S:
+            return False
+        then, before = older[-1]
+        if (
+            counters.received_packets - before.received_packets >= BULK_PACKETS
+            or counters.received_bytes - before.received_bytes >= BULK_BYTES
+        ):
+            return True
+        earliest_s, latest_s = self._last_arrival(counters, now)
+        # A flood towards the gateway drops probes before any reply could show the queue.
+        flooded = counters.sent_bytes - before.sent_bytes >= LOADED_BYTES_PER_S * (now - then)
+        outlived_replies = earliest_s > last_reply_s + self._interval_s
+        return now - latest_s < QUIET_S and (self.congested(now) or (flooded and outlived_replies))
+
+    def _last_arrival(self, counters: Traffic, now: float) -> tuple[float, float]:
+        if self._samples and counters.received_packets > self._samples[-1][1].received_packets:
+            return self._samples[-1][0], now
+        return self._arrival_s

@@ -1,0 +1,164 @@
+"""Checks cluster LAN reachability with rounds of ICMP echo requests to other hosts."""
+
+from collections.abc import Callable, Iterable
+
+from dataplane.errors import KernelRefused
+from dataplane.probe.icmp import EchoSocket
+from dataplane.probe.timer import Due
+from dataplane.probe.window import ProbeWindow
+from fsm.ports import Clock
+
+LOST_AFTER = 3
+"""Rounds in a row without any reply after which the LAN counts as down. It matches BFD's multiplier."""
+
+ASKED_AT_ONCE = 3
+"""Addresses probed per round. Larger sets rotate, so the cost does not grow with the number of nodes."""
+
+
+class Reach:
+    """Pings other hosts on the LAN and reports changes in their reachability.
+
+    It counts requests rather than time and reads queued replies first, so a stall of this process is not mistaken for
+    an outage. Deciding whose LAN has failed, by comparing hosts, is left to the caller.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        source: str | None = None,
+        device: str | None = None,
+        namespace: str | None = None,
+        packet_bytes: int | None = None,
+    ) -> None:
+        """Set up LAN pings, bound to `source` and `device` so that they cannot detour through another network.
+
+        `packet_bytes` sets the size of the IP packets, which are sent with DF. None sends small ones.
+        """
+        self._packet_bytes = packet_bytes
+        self._clock = clock
+        self._source = source
+        self._device = device
+        self._namespace = namespace
+        self.on_change: Callable[[], None] = lambda: None
+        """Called from the event loop when `reached` or `judged` changes. It must not block or raise."""
+        self._addresses: dict[str, None] = {}
+        self._awaited: set[str] = set()
+        """Addresses of the current round that have not replied yet."""
+        self._dirty = False
+        """Whether the result may have changed since the last `on_change`."""
+        self._interval_s = 0.05
+        self._rounds = ProbeWindow(self._interval_s)
+        self._missed: dict[str, int] = {}
+        """Requests sent to each address since its last reply. Addresses that never replied are absent."""
+        self._sockets: dict[bool, EchoSocket] = {}
+        self._tick_timer, self._reply_timer = Due(clock, self._tick), Due(clock, self._notify)
+        self._next_s = 0.0
+        self._round = 0
+        self._notified: tuple[bool, frozenset[str]] = (False, frozenset())
+
+    def watch(self, addresses: Iterable[str], interval_ms: int) -> None:
+        """Set the addresses to probe and the interval between rounds. Results for other addresses are discarded."""
+        self._addresses = dict.fromkeys(addresses)
+        self._missed = {a: missed for a, missed in self._missed.items() if a in self._addresses}
+        self._dirty = True
+        if self._interval_s != interval_ms / 1000:
+            self._interval_s = interval_ms / 1000
+            self._rounds = ProbeWindow(self._interval_s)
+
+    def reached(self) -> frozenset[str]:
+        """Return the LAN addresses that answer pings; empty after LOST_AFTER rounds without any reply."""
+        self._collect()
+        return self._result()[1]
+
+    def judged(self) -> bool:
+        """Return whether LAN reachability is known yet: a host has replied, or LOST_AFTER ping rounds have passed."""
+        self._collect()
+        return self._result()[0]
+
+    def _result(self) -> tuple[bool, frozenset[str]]:
+        """Return (whether LAN reachability is known yet, the reachable addresses) from the ping replies read so far."""
+        if self._rounds.evaluate(self._clock.now()).missed >= LOST_AFTER:
+            return True, frozenset()
+        # The latest request may still be in flight.
+        return bool(self._missed), frozenset(a for a, missed in self._missed.items() if missed <= LOST_AFTER)
+
+    def start(self) -> None:
+        """Start pinging the LAN hosts periodically. A missing interface or address counts as a miss, not an error."""
+        self._next_s = self._clock.now()
+        self._tick()
+
+    def close(self) -> None:
+        """Stop probing and close the sockets."""
+        self._tick_timer.cancel()
+        self._reply_timer.cancel()
+        for v6 in list(self._sockets):
+            self._sockets.pop(v6).close()
+
+    def _tick(self) -> None:
+        now = self._clock.now()
+        self._next_s = max(self._next_s + self._interval_s, now)
+        self._tick_timer.at(self._next_s)
+        # One missed round decides nothing, so the reply timer is only needed from the next round on.
+        missing = self._rounds.unanswered
+        due = self._send_round()
+        if missing or self._dirty or not self._notified[1]:
+            self._reply_timer.at(due)
+
+    def _send_round(self) -> float:
+        """Ping the next few LAN addresses in rotation, if any, and return the time at which their replies are due."""
+        now = self._clock.now()
+        if not self._addresses:
+            return now
+        self._collect()
+        self._round += 1
+        due = self._rounds.sent(self._round, now)
+        targets = list(self._addresses)
+        if len(targets) > ASKED_AT_ONCE:
+            first = self._round * ASKED_AT_ONCE % len(targets)
+            targets = (targets[first:] + targets[:first])[:ASKED_AT_ONCE]
+        self._awaited = set(targets)
+        for address in targets:
+            if address in self._missed:
+                self._missed[address] += 1
+                self._dirty = self._dirty or self._missed[address] == LOST_AFTER + 1
+            self._send(address)
+        return due
+
+    def _send(self, address: str) -> None:
+        v6 = ":" in address
+        try:
+            if v6 not in self._sockets:
+                opened = EchoSocket(self._source, address, self._device, self._namespace)
+                opened.listen(self._readable)
+                self._sockets[v6] = opened
+            if self._sockets[v6].send(address, self._round, self._packet_bytes):
+                self._sockets.pop(v6).close()
+        except KernelRefused:
+            return  # the interface or address is missing; the round counts as missed
+
+    def _readable(self) -> None:
+        self._collect()
+        if self._dirty:
+            self._notify()
+
+    def _collect(self) -> None:
+        for sock in self._sockets.values():
+            sock.receive(self._on_reply)
+
+    def _on_reply(self, number: int, sender: str) -> bool:
+        """Record an echo reply, and return whether every host pinged in the current round has now replied."""
+        if sender in self._addresses:
+            self._missed[sender] = 0
+            if number == self._round:
+                self._awaited.discard(sender)
+            self._dirty = self._dirty or sender not in self._notified[1]
+            self._rounds.answered(number, self._clock.now())
+        return not self._awaited
+
+    def _notify(self) -> None:
+        self._collect()
+        self._dirty = False
+        now = self._result()
+        if now != self._notified:
+            self._notified = now
+            self.on_change()

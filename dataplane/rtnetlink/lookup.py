@@ -1,0 +1,100 @@
+"""Route lookups for hypothetical packets, as `ip route get` makes them, and the state of next hops."""
+
+import errno
+import socket
+import struct
+from contextlib import suppress
+from dataclasses import dataclass
+
+from dataplane.errors import KernelRefused
+from dataplane.rtnetlink.proxies import read_proxies
+from dataplane.rtnetlink.query import ACK, CREATE, Queries
+from dataplane.rtnetlink.reader import RtnetlinkReader
+from dataplane.rtnetlink.wire import IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, RTMSG, attributes
+
+_NUMBER, _NDMSG = struct.Struct("=I"), struct.Struct("=BxxxiHBB")
+_RTA_DST, _RTA_SRC, _RTA_IIF, _RTA_OIF, _RTA_GATEWAY, _RTA_TABLE, _RTA_MARK = 1, 2, 3, 4, 5, 15, 16
+_RTM_F_LOOKUP_TABLE, _RTN_LOCAL, _IFF_LOWER_UP = 0x1000, 2, 0x10000
+_RTM_NEWNEIGH, _RTM_GETNEIGH, _NDA_DST, _NTF_USE = 28, 30, 1, 0x1
+_NUD_INCOMPLETE, _NUD_STALE, _NUD_FAILED = 0x1, 0x4, 0x20
+_NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EINVAL, errno.EACCES, errno.EXDEV)
+"""Errors that mean a packet is discarded: by a missing, unreachable, blackhole or prohibit route, or by rp_filter."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hop:
+    """The result of a route lookup. `index` is the output interface's index; `local` means delivery to this host."""
+
+    index: int
+    table: int
+    via: str = ""
+    local: bool = False
+
+
+class RouteLookup(RtnetlinkReader):
+    """An rtnetlink reader that also looks up single routes and neighbours. Methods raise KernelRefused on failure."""
+
+    def __init__(self, namespace: str | None = None) -> None:
+        super().__init__(namespace)
+        self._queries = Queries(socket.NETLINK_ROUTE, namespace)
+        self._failed: set[tuple[int, str]] = set()
+
+    def route(self, source: str, destination: str, iif: int, mark: int = 0) -> Hop | None:
+        """Return the next hop for a packet arriving on interface index `iif`, or None if routing would discard it.
+
+        No packet is sent.
+        """
+        family = _family(destination)
+        fields = {_RTA_DST: socket.inet_pton(family, destination), _RTA_SRC: socket.inet_pton(family, source)}
+        fields |= {_RTA_IIF: _NUMBER.pack(iif), _RTA_MARK: _NUMBER.pack(mark)}
+        bits, flags = (32, _RTM_F_LOOKUP_TABLE) if family == socket.AF_INET else (128, 0)
+        try:
+            (body,) = self._queries.ask(RTM_GETROUTE, RTMSG.pack(family, bits, bits, 0, 0, 0, 0, 0, flags), fields)
+        except KernelRefused as error:
+            if error.errno in _NO_ROUTE:
+                return None
+            raise
+        found = dict(attributes(body, RTMSG.size))
+        index, table = (_NUMBER.unpack(found.get(key, bytes(4)))[0] for key in (_RTA_OIF, _RTA_TABLE))
+        via = socket.inet_ntop(family, found[_RTA_GATEWAY]) if _RTA_GATEWAY in found else ""
+        return Hop(index, table, via, RTMSG.unpack_from(body)[7] == _RTN_LOCAL)
+
+    def has_carrier(self, index: int) -> bool:
+        """Return whether the interface with this index has carrier. Its routes stay installed even when it has none."""
+        (body,) = self._queries.ask(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {})
+        return bool(IFINFOMSG.unpack_from(body)[3] & _IFF_LOWER_UP)
+
+    def answers(self, hop: Hop) -> bool:
+        """Return whether a next hop answers ARP or NDP: False if it is unresolved in this call and the previous one.
+
+        An unconfirmed entry is marked as used, as a forwarded packet would mark it, so the kernel also checks the next
+        hop of an idle host.
+        """
+        family, key, state = _family(hop.via), (hop.index, hop.via), 0
+        fields = {_NDA_DST: socket.inet_pton(family, hop.via)}
+        try:
+            (body,) = self._queries.ask(_RTM_GETNEIGH, _NDMSG.pack(family, hop.index, 0, 0, 0), fields)
+            state = _NDMSG.unpack_from(body)[2]
+        except KernelRefused as error:
+            if error.errno != errno.ENOENT:
+                raise
+        if state in (0, _NUD_STALE, _NUD_FAILED):
+            with suppress(KernelRefused):
+                self._queries.ask(_RTM_NEWNEIGH, _NDMSG.pack(family, hop.index, 0, _NTF_USE, 0), fields, ACK | CREATE)
+        # Under traffic a failed entry is incomplete again at once. A live router answers between two calls.
+        unresolved, before = state in (_NUD_INCOMPLETE, _NUD_FAILED), key in self._failed
+        (self._failed.add if unresolved else self._failed.discard)(key)
+        return not (unresolved and before)
+
+    def proxies(self, index: int) -> list[str]:
+        """Return the addresses that have a proxy ARP or NDP entry on the interface with this index."""
+        return [address for device, address in read_proxies(self._queries) if device in (0, index)]
+
+    def close(self) -> None:
+        """Close the sockets."""
+        super().close()
+        self._queries.close()
+
+
+def _family(address: str) -> int:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET

@@ -1,0 +1,135 @@
+"""Resolves host names in WireGuard endpoints, because neither the kernel nor wireguard-go accepts a name."""
+
+import asyncio
+import errno
+import socket
+import threading
+from collections.abc import Collection
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from ipaddress import ip_address
+
+from dataplane.errors import KernelRefused, KernelTimeout
+from dataplane.wireguard.port import PeerUpdate
+from fsm.ports import Clock
+
+REFRESH_S = 30.0
+"""Interval between lookups of a name whose tunnel works. getaddrinfo does not expose the record's TTL."""
+RETRY_S = 1.0
+"""Interval between lookups while the tunnel is silent or the last lookup failed."""
+OVERDUE_S = 5.0
+"""A lookup that takes longer is reported. Its answer is still used when it comes."""
+
+
+@lru_cache(maxsize=256)
+def host_name(endpoint: str | None) -> str | None:
+    """The host of `HOST:PORT` if it is a name, None if it is an IP address."""
+    if endpoint is None:
+        return None
+    host = endpoint.rpartition(":")[0].strip("[]")
+    try:
+        ip_address(host)
+    except ValueError:
+        return host
+    return None
+
+
+def without_name(update: PeerUpdate) -> PeerUpdate:
+    """Return the peer update with its endpoint removed if that is a host name, so that it never waits for DNS."""
+    return update if host_name(update.endpoint) is None else replace(update, endpoint=None)
+
+
+def _start_lookup(endpoint: str) -> Future[tuple[str, ...]]:
+    """Resolve `NAME:PORT` to numeric endpoints, in the system's order of preference.
+
+    getaddrinfo cannot be cancelled. In a shared thread pool a dead DNS server would delay other names, writes to disk
+    and the process's exit, so each lookup has its own daemon thread.
+    """
+    result: Future[tuple[str, ...]] = Future()
+    result.set_running_or_notify_cancel()
+    host, _, port = endpoint.rpartition(":")
+
+    def look_up() -> None:
+        try:
+            records = socket.getaddrinfo(host, int(port), type=socket.SOCK_DGRAM)
+        except (OSError, ValueError) as error:
+            result.set_exception(error)
+        else:
+            addresses = dict.fromkeys(str(record[4][0]) for record in records)
+            result.set_result(tuple(f"[{each}]:{port}" if ":" in each else f"{each}:{port}" for each in addresses))
+
+    threading.Thread(target=look_up, name=f"resolve {host}", daemon=True).start()
+    return result
+
+
+async def resolved(update: PeerUpdate, deadline_s: float) -> PeerUpdate:
+    """Return the peer update with its endpoint's host name, if any, replaced by the first address it resolves to.
+
+    Raises KernelRefused if the lookup fails, and KernelTimeout after `deadline_s`.
+    """
+    host = host_name(update.endpoint)
+    if update.endpoint is None or host is None:
+        return update
+    try:
+        async with asyncio.timeout(deadline_s):
+            addresses = await asyncio.wrap_future(_start_lookup(update.endpoint))
+    except TimeoutError as error:
+        raise KernelTimeout(f"resolving {host}", deadline_s) from error
+    except (OSError, ValueError) as error:
+        raise KernelRefused(errno.EINVAL, f"endpoint {update.endpoint}", f"can't be resolved: {error}") from error
+    return replace(update, endpoint=addresses[0])
+
+
+@dataclass(slots=True)
+class _Entry:
+    lookup: Future[tuple[str, ...]] | None
+    started_s: float
+    addresses: tuple[str, ...] = ()
+    error: str = ""
+
+
+class Resolver:
+    """A non-blocking DNS cache for WireGuard endpoints.
+
+    Polling it starts background lookups, at most one at a time per endpoint, and collects their results.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._entries: dict[str, _Entry] = {}
+
+    def poll(self, endpoint: str, urgent: bool) -> tuple[str, ...]:
+        """Return the cached `ADDRESS:PORT` values for `NAME:PORT`, and start a DNS lookup if one is due.
+
+        The result is empty until a lookup has succeeded. `urgent` shortens the refresh interval.
+        """
+        now = self._clock.now()
+        if endpoint not in self._entries:
+            self._entries[endpoint] = _Entry(_start_lookup(endpoint), now)
+        entry = self._entries[endpoint]
+        if entry.lookup is None:
+            if now - entry.started_s >= (RETRY_S if urgent or entry.error else REFRESH_S):
+                entry.lookup, entry.started_s = _start_lookup(endpoint), now
+        elif entry.lookup.done():
+            error = entry.lookup.exception()
+            entry.error = "" if error is None else getattr(error, "strerror", None) or str(error)
+            # Round-robin DNS shuffles its answer; callers need a stable order to try each address in turn.
+            if error is None and set(entry.lookup.result()) != set(entry.addresses):
+                entry.addresses = entry.lookup.result()
+            entry.lookup = None
+        elif now - entry.started_s >= OVERDUE_S and not entry.error:
+            entry.error = f"no answer within {OVERDUE_S:g} s"
+        return entry.addresses
+
+    def retain(self, endpoints: Collection[str | None]) -> None:
+        """Drop the cached DNS results of every endpoint that is not in `endpoints`."""
+        self._entries = {endpoint: entry for endpoint, entry in self._entries.items() if endpoint in endpoints}
+
+    def problems(self) -> dict[str, str]:
+        """Return an error message for each host name that currently fails to resolve, keyed by that name."""
+        return {
+            str(host_name(endpoint)): f"cannot be resolved ({entry.error}): check the name and this gateway's DNS"
+            for endpoint, entry in self._entries.items()
+            if entry.error
+        }

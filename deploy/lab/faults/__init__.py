@@ -1,0 +1,1 @@
+"""Fault injection. `catalog` lists every fault; the other modules implement them."""

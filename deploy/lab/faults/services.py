@@ -1,0 +1,199 @@
+"""Process and host faults: kill, freeze, stop and power cut."""
+
+import json
+import os
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from bgplb_lab import control
+from bgplb_lab.errors import RefusedByState
+from bgplb_lab.lab import Lab
+from bgplb_lab.topology import Role
+
+Strike = Callable[[Lab, str, str | None], int]
+Cure = Callable[[Lab, str, str | None], None]
+
+END_TIMEOUT_S = 15.0
+
+
+def cut_power(lab: Lab, node: str, value: str | None) -> int:
+    """Take all links down, underlay first, then SIGKILL all of the host's processes.
+
+    The host's init takes the links down almost simultaneously; the routes that this flushes are lost anyway. Killing
+    first would close sockets cleanly and alert peers within milliseconds, unlike a real power cut.
+    """
+    names = [port.name for port in lab.machine(node).ports]
+    stamp_ns = int(lab.command(node, {"cmd": "links", "up": False, "names": names})["stamp_ns"])
+    control.kill_machine(node, lab.pid(node))
+    return stamp_ns
+
+
+def restore_power(lab: Lab, node: str, value: str | None) -> None:
+    """Boot the host with new namespaces, an empty /run and its old disk."""
+    lab.power_on(node)
+
+
+def reboot(lab: Lab, node: str, value: str | None) -> int:
+    """Cut the host's power and restore it immediately."""
+    stamp_ns = cut_power(lab, node, value)
+    lab.power_on(node)
+    return stamp_ns
+
+
+def has(lab: Lab, node: str, services: tuple[str, ...]) -> list[str]:
+    """Return the subset of `services` that is defined on the host."""
+    return [service.name for service in lab.machine(node).services if service.name in services]
+
+
+def killer(services: tuple[str, ...]) -> Strike:
+    """Build a fault that SIGKILLs these services and keeps them down until healed."""
+
+    def strike(lab: Lab, node: str, value: str | None) -> int:
+        stamp_ns = time.monotonic_ns()
+        for name in has(lab, node, services):
+            lab.command(node, {"cmd": "kill", "name": name, "hold": True})
+        return stamp_ns
+
+    return strike
+
+
+def starter(services: tuple[str, ...]) -> Cure:
+    """Build a heal action that starts these services."""
+
+    def cure(lab: Lab, node: str, value: str | None) -> None:
+        for name in has(lab, node, services):
+            lab.command(node, {"cmd": "start", "name": name})
+
+    return cure
+
+
+def signaller(services: tuple[str, ...], number: signal.Signals) -> Strike:
+    """Build a fault that signals these services; it raises RefusedByState if one is not running."""
+
+    def strike(lab: Lab, node: str, value: str | None) -> int:
+        stamp_ns = time.monotonic_ns()
+        for name in has(lab, node, services):
+            state = lab.command(node, {"cmd": "signal", "name": name, "number": int(number)})
+            if state["pid"] is None:
+                raise RefusedByState(f"{name} on {node} is not running: start it before sending {number.name}")
+        return stamp_ns
+
+    return strike
+
+
+def freezer(services: tuple[str, ...]) -> Strike:
+    """Build a fault that SIGSTOPs these services. Their sockets stay open but unresponsive."""
+    return signaller(services, signal.SIGSTOP)
+
+
+def thawer(services: tuple[str, ...]) -> Cure:
+    """Build a heal action that SIGCONTs these services. It has no effect on one that exited or was restarted."""
+
+    def cure(lab: Lab, node: str, value: str | None) -> None:
+        for name in has(lab, node, services):
+            lab.command(node, {"cmd": "signal", "name": name, "number": int(signal.SIGCONT)})
+
+    return cure
+
+
+def stopper(service: str) -> Strike:
+    """Build a fault that SIGTERMs a service, waits for it to exit and keeps it down."""
+
+    def strike(lab: Lab, node: str, value: str | None) -> int:
+        stamp_ns = time.monotonic_ns()
+        lab.command(node, {"cmd": "stop", "name": service})
+        control.wait_for(f"{service} on {node} to end", partial(stopped, lab, node, service), END_TIMEOUT_S, 0.01)
+        return stamp_ns
+
+    return strike
+
+
+STUTTER = "stutter"
+STILL_S, MOVING_S = 5.0, 0.3
+
+
+def slow_down(service: str) -> tuple[Strike, Cure]:
+    """Build a fault and its heal action: freeze a service repeatedly, delaying its replies by up to STILL_S."""
+
+    def strike(lab: Lab, node: str, value: str | None) -> int:
+        stamp_ns = time.monotonic_ns()
+        states = {state["name"]: state["pid"] for state in lab.command(node, {"cmd": "status"})["services"]}
+        if states[service] is None:
+            raise RefusedByState(f"{service} on {node} is not running: start it before slowing it down")
+        argv = lab.programs.script(STUTTER, str(states[service]), str(STILL_S), str(MOVING_S))
+        lab.command(node, {"cmd": "add", "service": {"name": STUTTER, "argv": argv, "restart_after_s": None}})
+        return stamp_ns
+
+    def cure(lab: Lab, node: str, value: str | None) -> None:
+        lab.command(node, {"cmd": "kill", "name": STUTTER, "hold": True})
+        lab.command(node, {"cmd": "signal", "name": service, "number": int(signal.SIGCONT)})
+
+    return strike, cure
+
+
+def everywhere(role: Role, service: str) -> tuple[Strike, Cure]:
+    """Build a fault and its heal action: SIGTERM a service on all hosts of a role, and start it again."""
+
+    def strike(lab: Lab, node: str, value: str | None) -> int:
+        stamp_ns = time.monotonic_ns()
+        machines = lab.topology.having(role)
+        for machine in machines:
+            lab.command(machine, {"cmd": "stop", "name": service})
+        for machine in machines:
+            what = f"{service} on {machine} to end"
+            control.wait_for(what, partial(stopped, lab, machine, service), END_TIMEOUT_S)
+        return stamp_ns
+
+    def cure(lab: Lab, node: str, value: str | None) -> None:
+        for machine in lab.topology.having(role):
+            lab.command(machine, {"cmd": "start", "name": service})
+
+    return strike, cure
+
+
+def stopped(lab: Lab, machine: str, service: str) -> bool | None:
+    """Return True if the service has no process on the host, otherwise None (for `wait_for`)."""
+    states = lab.command(machine, {"cmd": "status"})["services"]
+    return True if all(state["pid"] is None for state in states if state["name"] == service) else None
+
+
+def processes_in(first: int, program: str) -> list[int]:
+    """PIDs, as seen from outside, of `program` on the host whose init has the PID `first`."""
+    namespace = Path(f"/proc/{first}/ns/pid").readlink()
+    found = []
+    for entry in Path("/proc").iterdir():
+        if not entry.name.isdigit():
+            continue
+        try:
+            inside = (entry / "ns/pid").readlink() == namespace
+            if inside and (entry / "comm").read_text(encoding="utf-8").strip() == program:
+                found.append(int(entry.name))
+        except (FileNotFoundError, ProcessLookupError, PermissionError):
+            continue
+    return found
+
+
+def kill_wireguard(lab: Lab, node: str, value: str | None) -> int:
+    """Destroy a host's tunnels: SIGKILL wireguard-go, or delete the kernel's WireGuard interfaces.
+
+    The agent starts wireguard-go detached, not as a service, so it is found through the host's PID namespace.
+    """
+    pids = processes_in(lab.pid(node), "wireguard-go")
+    devices = [] if pids else kernel_tunnels(lab, node)
+    if not pids and not devices:
+        raise RefusedByState(f"{node} has no tunnel: its agent has not created one yet")
+    stamp_ns = time.monotonic_ns()
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    for device in devices:
+        lab.inside(node, "ip", "link", "del", device)
+    return stamp_ns
+
+
+def kernel_tunnels(lab: Lab, node: str) -> list[str]:
+    """bgplb's in-kernel WireGuard interfaces on a host."""
+    links = json.loads(lab.inside(node, "ip", "-d", "-j", "link", "show", "type", "wireguard") or "[]")
+    return [str(link["ifname"]) for link in links if str(link.get("ifalias", "")).startswith("bgplb:")]

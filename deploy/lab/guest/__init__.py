@@ -1,0 +1,1 @@
+"""Standalone scripts that run on the lab's hosts. They use the standard library only."""

@@ -1,0 +1,319 @@
+"""Parses and validates scenario files: a sequence of steps and the expected results.
+
+A file is one YAML mapping: `scenario` (its name), `teaches` (a description), `steps` and `expect`. A step has one verb:
+
+| verb | more fields | action |
+|---|---|---|
+| `fault: NAME` | `on`, `value` | inject a fault |
+| `heal: NAME` | `on`, `value` | undo a fault of an earlier step |
+| `pause_ms: N` | | wait |
+| `move: HOST` | | request a planned move to that gateway |
+| `settled: HOST` | `with_standby`, `within_s` | wait until the pool is served there (`any`: anywhere) |
+| `repeat: N` | `steps` | run the nested steps N times |
+
+`on` is a host or a role. `active` and `standby` are resolved at the start, `leader` and `etcd-leader` when the fault is
+injected. `heal` applies to the host on which the fault was injected.
+
+The optional `network` is the name of a preset, or a mapping with `preset` and fields of `conditions.Conditions`.
+`health_check: true` gives the pool a TCP health check.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+from bgplb_lab import standard
+from bgplb_lab.conditions import RANGES, SWITCHES, Conditions, Preset
+from bgplb_lab.errors import BadInput
+from bgplb_lab.faults.catalog import FAULTS, Fault
+from bgplb_lab.topology import Role, Topology
+
+from orchestrator.config.problems import type_hint
+from orchestrator.config.yaml_text import YamlError, documents
+
+LIBRARY = Path(__file__).parent / "scenarios"
+ROLES = {
+    "active": Role.GATEWAY,
+    "standby": Role.GATEWAY,
+    "leader": Role.ORCHESTRATOR,
+    "etcd-leader": Role.ETCD,
+}
+"""Role names that `on` accepts, and the kind of host that each refers to."""
+FIELDS = {
+    "fault": ("on", "value"),
+    "heal": ("on", "value"),
+    "pause_ms": (),
+    "move": (),
+    "settled": ("with_standby", "within_s"),
+    "repeat": ("steps",),
+}
+LONGEST_PAUSE_MS = 600_000
+LONGEST_WAIT_S = 120
+MOST_STEPS = 500
+EXPECT = (
+    "owner",
+    "moves",
+    "moves_max",
+    "executed",
+    "lost_max",
+    "outage_per_floor_max",
+    "outage_per_detection_max",
+    "outage_s_max",
+    "outage_s_min",
+    "broken_max",
+)
+
+
+class Loader(yaml.SafeLoader):
+    """A PyYAML loader that reads the key `on` as a string. Unused here; kept for backward compatibility."""
+
+
+Loader.yaml_implicit_resolvers = {
+    first: [(tag, expression) for tag, expression in resolvers if tag != "tag:yaml.org,2002:bool"]
+    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+}
+Loader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile("^(?:true|false)$"), ["t", "f"])
+
+
+@dataclass(frozen=True)
+class Step:
+    """One scenario step. `where` is its path in the file, for messages. Unused fields keep their defaults."""
+
+    where: str
+    verb: str
+    what: str = ""
+    on: str = ""
+    value: str | None = None
+    pause_ms: int = 0
+    within_s: int = 20
+    with_standby: bool = False
+
+
+@dataclass(frozen=True)
+class Expect:
+    """A scenario's expected results; a field that is None is not checked.
+
+    `moves`: changes of owner in the history. `executed`: those that the edge carried out without the leader.
+    `lost_max`: lost probes in the whole run. `outage_per_floor_max`: the longest outage divided by BFD's measured
+    detection time. `outage_per_detection_max`: divided by BFD's configured detection time, for faults that leave
+    sessions up. `outage_s_max`: a coarse bound for faults that the edge cannot handle alone. `outage_s_min`: proof that
+    a fault did cut traffic. `broken_max`: broken transfers of the fault `saturate`.
+    """
+
+    owner: str | None = None
+    moves: int | None = None
+    moves_max: int | None = None
+    executed: int | None = None
+    lost_max: int | None = None
+    outage_per_floor_max: float | None = None
+    outage_per_detection_max: float | None = None
+    outage_s_max: float | None = None
+    outage_s_min: float | None = None
+    broken_max: int | None = None
+
+
+@dataclass(frozen=True)
+class Script:
+    """A validated scenario, with `repeat` steps expanded."""
+
+    name: str
+    teaches: str
+    steps: tuple[Step, ...]
+    expect: Expect
+    options: standard.Options = standard.PLAIN
+    """Options for the lab that the scenario runs in."""
+
+
+class Reader:
+    """Validates a YAML document and builds a Script. Errors name file, field, value and what is allowed."""
+
+    def __init__(self, file: str, topology: Topology) -> None:
+        self.file, self.topology = file, topology
+        self.gateways = ("active", "standby", *topology.gateways)
+        self.broken: list[tuple[str, str, str | None]] = []
+        """Faults that the steps so far have injected and not healed."""
+
+    def complain(self, field: str, value: object, allowed: str) -> BadInput:
+        """Build the error for an invalid value."""
+        return BadInput(f"{self.file}: {field}: {value!r} is invalid; allowed: {allowed}")
+
+    def mapping(self, field: str, value: object, fields: Sequence[str]) -> Mapping[str, Any]:
+        """Return `value` if it is a mapping with no keys other than `fields`; otherwise raise BadInput."""
+        if not isinstance(value, dict):
+            raise self.complain(field, value, f"a mapping with {', '.join(fields)}")
+        for key in value:
+            if key not in fields:
+                raise self.complain(field, key, ", ".join(fields))
+        return value
+
+    def word(self, field: str, value: object, words: Sequence[str]) -> str:
+        """Return `value` if it is one of `words`; otherwise raise BadInput naming `field`."""
+        if not isinstance(value, str) or value not in words:
+            raise self.complain(field, value, ", ".join(words))
+        return value
+
+    def text(self, field: str, value: object) -> str:
+        """Return `value` stripped if it is a non-blank string; otherwise raise BadInput naming `field`."""
+        if not isinstance(value, str) or not value.strip():
+            raise self.complain(field, value, "a non-empty string")
+        return value.strip()
+
+    def whole(self, field: str, value: object, low: int, high: int) -> int:
+        """Return `value` if it is an integer from `low` to `high`; otherwise raise BadInput naming `field`."""
+        if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
+            raise self.complain(field, value, f"a whole number from {low} to {high}" + type_hint("int_type", value))
+        return value
+
+    def boolean(self, field: str, value: object) -> bool:
+        """Return `value` if it is a boolean; otherwise raise BadInput naming `field`."""
+        if not isinstance(value, bool):
+            raise self.complain(
+                field, value, "true, false" + (type_hint("bool_type", value) if value in ("true", "false") else "")
+            )
+        return value
+
+    def number(self, field: str, value: object) -> float:
+        """Return `value` as a float if it is a positive number; otherwise raise BadInput naming `field`."""
+        if not isinstance(value, int | float) or isinstance(value, bool) or value <= 0:
+            raise self.complain(field, value, "a number above 0" + type_hint("float_type", value))
+        return float(value)
+
+    def script(self, document: object) -> Script:
+        """Parse the top-level document."""
+        top = self.mapping("the file", document, ("scenario", "teaches", "steps", "expect", "network", "health_check"))
+        name, teaches = self.text("scenario", top.get("scenario")), self.text("teaches", top.get("teaches"))
+        options = standard.Options(
+            network=self.network(top.get("network", {})),
+            health_check=self.boolean("health_check", top.get("health_check", False)),
+        )
+        if options != standard.PLAIN:
+            self.topology = standard.topology(options)
+        steps = tuple(self.steps("steps", top.get("steps")))
+        return Script(name, teaches, steps, self.expect(top.get("expect")), options)
+
+    def network(self, value: object) -> Conditions:
+        """Parse `network`: a preset's name or a mapping."""
+        if isinstance(value, str):
+            return Preset(self.word("network", value, tuple(Preset))).conditions
+        found = dict(self.mapping("network", value, ("preset", *RANGES, *SWITCHES)))
+        preset = Preset(self.word("network.preset", found.pop("preset", Preset.IDEAL), tuple(Preset)))
+        for key, given in found.items():
+            if key in RANGES:
+                self.whole(f"network.{key}", given, *RANGES[key])
+            else:
+                self.boolean(f"network.{key}", given)
+        try:
+            return preset.conditions.override(found)
+        except ValueError as problem:
+            raise self.complain("network", value, str(problem)) from problem
+
+    def expect(self, value: object) -> Expect:
+        """Validate and return a scenario file's expected results (`expect`); raises BadInput if empty or invalid."""
+        found = self.mapping("expect", value, EXPECT)
+        if not found:
+            raise self.complain("expect", value, f"at least one of {', '.join(EXPECT)}")
+        read: dict[str, Any] = {}
+        for key, wanted in found.items():
+            field = f"expect.{key}"
+            if key == "owner":
+                read[key] = self.word(field, wanted, self.gateways)
+            elif key.startswith("outage"):
+                read[key] = self.number(field, wanted)
+            else:
+                read[key] = self.whole(field, wanted, 0, 1_000_000)
+        return Expect(**read)
+
+    def steps(self, field: str, value: object) -> Iterator[Step]:
+        """Parse a list of steps, expanding `repeat`."""
+        if not isinstance(value, list) or not value:
+            raise self.complain(field, value, "a list of steps")
+        count = 0
+        for number, item in enumerate(value):
+            for step in self.step(f"{field}[{number}]", item):
+                count += 1
+                if count > MOST_STEPS:
+                    raise self.complain(field, f"more than {MOST_STEPS} steps", f"{MOST_STEPS} steps at most")
+                yield step
+
+    def step(self, field: str, item: object) -> Iterator[Step]:
+        """Parse one list item into a step, or into several for `repeat`."""
+        verbs = [key for key in item if key in FIELDS] if isinstance(item, dict) else []
+        if len(verbs) != 1:
+            raise self.complain(field, item, f"a mapping with one of {', '.join(FIELDS)}")
+        verb = verbs[0]
+        found = self.mapping(field, item, (verb, *FIELDS[verb]))
+        where = f"{field}.{verb}"
+        if verb == "repeat":
+            for _ in range(self.whole(where, found[verb], 1, 100)):
+                yield from self.steps(f"{field}.steps", found.get("steps"))
+        elif verb == "pause_ms":
+            yield Step(where, verb, pause_ms=self.whole(where, found[verb], 0, LONGEST_PAUSE_MS))
+        elif verb == "move":
+            yield Step(where, verb, on=self.word(where, found[verb], self.gateways))
+        elif verb == "settled":
+            yield self.settled(field, where, found)
+        else:
+            yield self.fault(field, verb, found)
+
+    def settled(self, field: str, where: str, found: Mapping[str, Any]) -> Step:
+        """Parse a `settled` step."""
+        with_standby = self.boolean(f"{field}.with_standby", found.get("with_standby", False))
+        within_s = self.whole(f"{field}.within_s", found.get("within_s", 20), 1, LONGEST_WAIT_S)
+        on = self.word(where, found["settled"], ("any", *self.gateways))
+        return Step(where, "settled", on=on, within_s=within_s, with_standby=with_standby)
+
+    def fault(self, field: str, verb: str, found: Mapping[str, Any]) -> Step:
+        """Parse a `fault` or `heal` step. A `heal` must match an earlier fault."""
+        fault = FAULTS[self.word(f"{field}.{verb}", found[verb], tuple(FAULTS))]
+        if not fault.works_in(self.topology):
+            raise self.complain(f"{field}.{verb}", fault.name, f"this fault only in {fault.needs}")
+        on = self.word(f"{field}.on", found.get("on", "all"), places(fault, self.topology))
+        value = found.get("value")
+        text = None if value is None else str(value)
+        if fault.value is None and text is not None:
+            raise self.complain(f"{field}.value", value, f"none: {fault.name} takes no value")
+        if fault.value is not None and (text is None or not fault.value.fits(text, self.topology)):
+            raise self.complain(f"{field}.value", value, fault.value.allowed(self.topology))
+        key = (fault.name, on, text)
+        if verb == "fault" and fault.lasts:
+            if key in self.broken:
+                raise self.complain(f"{field}.fault", fault.name, "a fault that is not already active: heal it first")
+            self.broken.append(key)
+        if verb == "heal":
+            if key not in self.broken:
+                active = ", ".join(f"{name} on {node}" for name, node, _ in self.broken) or "none: no fault is active"
+                raise self.complain(f"{field}.heal", f"{fault.name} on {on}", active)
+            self.broken.remove(key)
+        return Step(f"{field}.{verb}", verb, fault.name, on, text)
+
+
+def places(fault: Fault, topology: Topology) -> tuple[str, ...]:
+    """Return the roles and host names on which a scenario step may inject this fault."""
+    return (*(word for word, role in ROLES.items() if role in fault.roles), *fault.targets(topology))
+
+
+def find(name: str) -> Path:
+    """Resolve a path or the name of a built-in scenario; raises BadInput listing the built-in ones."""
+    path = Path(name)
+    if path.is_file():
+        return path
+    built_in = {entry.stem: entry for entry in sorted(LIBRARY.glob("*.yaml"))}
+    if name in built_in:
+        return built_in[name]
+    raise BadInput(f"{name}: no such file, and not in the library; allowed: a file, or {', '.join(built_in)}")
+
+
+def load(path: Path, topology: Topology) -> Script:
+    """Read a scenario and validate it against `topology`; raises BadInput."""
+    try:
+        found = documents(path.read_bytes(), yes_no=False)
+    except OSError as error:
+        raise BadInput(f"{path}: can't be read: {error}") from error
+    except YamlError as error:
+        raise BadInput(f"{path}: {error}") from error
+    if len(found) > 1:
+        raise BadInput(f"{path}: line {found[1].line}: a second document; one is allowed")
+    return Reader(str(path), topology).script(found[0].value if found else None)

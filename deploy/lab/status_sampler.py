@@ -1,0 +1,28 @@
+"""Prints the verdict of `bgplb status` twice a second as JSON lines, without starting Python each time.
+
+Run on an orchestrator host as `python -m bgplb_lab.status_sampler`.
+"""
+
+import json
+import time
+
+from orchestrator.cli.environment import CliError, Environment
+from orchestrator.cli.status import status_now
+
+EVERY_S = 0.5
+
+
+def main() -> None:
+    """Print the `bgplb status` verdict as JSON lines until killed, each stamped with the time its query finished."""
+    environment = Environment()
+    while True:
+        try:
+            verdict = status_now(environment, None, None, None)["verdict"]
+        except CliError as error:
+            verdict = {"word": "UNKNOWN", "text": str(error), "reasons": []}
+        print(json.dumps({"t_ns": time.monotonic_ns(), **verdict}), flush=True)
+        time.sleep(EVERY_S)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,84 @@
+"""Detects service and forwarding faults that cut off a pool's clients although a gateway owns the pool.
+
+The leader and `bgplb status` share this code.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from ipaddress import ip_network
+
+from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolRecord, PoolSpec
+from fsm.records.forwarding import digest
+from fsm.service import SERVICE_DOWN, with_service
+from fsm.witness import GatewayView
+
+EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN = "EdgeDown", "PathBlocked", "FamilyDown"
+NOT_MAPPED = "PortsNotMapped"
+"""A reason of PathBlocked: an edge does not confirm the pool's port mappings or proxy entries."""
+UNSERVED_CONDITIONS = frozenset({EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN, SERVICE_DOWN})
+"""Conditions that mean an outage, whatever the pool's state."""
+
+
+def outage(record: PoolRecord | None) -> str:
+    """Return why a pool carries no traffic although it is still assigned to a gateway, or "" if no cause is known."""
+    conditions = record.conditions if record is not None else ()
+    return next((c.message or c.type for c in conditions if c.type in (*UNSERVED_CONDITIONS, "OwnerUnfit")), "")
+
+
+def for_pool(
+    gateways: Mapping[str, GatewayView], spec: PoolSpec, reports: Mapping[str, NodePoolReport]
+) -> Mapping[str, GatewayView]:
+    """Return each gateway's health, adjusted for the pool's health check results and for forwarding faults.
+
+    A gateway with a forwarding fault keeps the pool, but is not ready as a standby unless all gateways have such a
+    fault.
+    """
+    gateways = with_service(gateways, spec, reports)
+    faulty = [view for view in gateways.values() if view.faults and any(blocks(f, spec.addresses) for f in view.faults)]
+    if len(faulty) in (0, len(gateways)):
+        return gateways
+    text = "it does not forward the pool's traffic"
+    unfit = (
+        replace(view, ready=False, usable=False, blocked=True, not_ready=(*view.not_ready, text)) for view in faulty
+    )
+    return {**gateways, **{view.name: view for view in unfit}}
+
+
+def path_conditions(
+    spec: PoolSpec, owner: GatewayView, edges: Collection[str], reports: Mapping[str, EdgePoolReport] | None = None
+) -> list[Condition]:
+    """Return the EdgeDown, PathBlocked and FamilyDown conditions that apply to the pool's path through `owner`.
+
+    A fault on one edge raises no condition while another edge works. `reports` are the edges' reports on the pool.
+    """
+    expected = "" if spec.deleted else digest(spec.port_mappings, spec.proxy_neighbors)
+    unmapped = [edge for edge, report in reports.items() if report.mapped != expected] if expected and reports else []
+    if not (unmapped or owner.dead_edges or owner.faults or owner.edge_faults or owner.lost_family):
+        return []
+    found = []
+    if set(edges) <= set(owner.dead_edges):
+        text = f"{', '.join(edges)}: no heartbeat from the agent, and {owner.name} receives nothing through the tunnel"
+        found.append(Condition(EDGE_DOWN, "NoEdgeAlive", text))
+    blocking = {edge: fault for edge, fault in owner.edge_faults if blocks(fault, spec.addresses)}
+    if not set(edges) <= {*blocking, *owner.dead_edges}:
+        blocking = {}
+    if own := next((fault for fault in owner.faults if blocks(fault, spec.addresses)), None):
+        blocking[owner.name] = own
+    if blocking:
+        text = "; ".join(f"{host}: {fault.detail}" for host, fault in blocking.items())
+        found.append(Condition(PATH_BLOCKED, "NotForwarded", text))
+    elif unmapped:
+        text = f"{', '.join(unmapped)} has not applied portMappings or proxyNeighbors; if this lasts, upgrade its agent"
+        found.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
+    if owner.lost_family:
+        text = f"{owner.lost_family} is down on {owner.name} and on every standby; the other family works"
+        found.append(Condition(FAMILY_DOWN, "NoGatewayServesIt", text))
+    return found
+
+
+def blocks(fault: PathFault, prefixes: Collection[str]) -> bool:
+    """Return whether a forwarding fault is confirmed to block client traffic to any of `prefixes`."""
+    if not fault.certain or not fault.prefixes:
+        return fault.certain
+    ours = [ip_network(prefix) for prefix in prefixes]
+    return any(net.overlaps(theirs) for theirs in map(ip_network, fault.prefixes) for net in ours)

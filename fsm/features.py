@@ -1,0 +1,86 @@
+"""Filters gateway health so that a pool is affected only by faults in the address families and features it uses."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+from fsm.records import NodeReport, PoolSpec
+from fsm.types import Feature
+from fsm.witness import GatewayView, World
+
+PER_FAMILY_HEALTH = "per-family-health"
+"""The capability of an edge agent that reports each address family separately."""
+
+
+@dataclass(frozen=True, slots=True)
+class Needs:
+    """The address families and features that a pool requires of a gateway. By default it requires all of them."""
+
+    family: str = ""
+    """Its only address family; empty for a dual-stack pool."""
+    egress: bool = True
+    conntrack_sync: bool = True
+
+    def includes(self, feature: str) -> bool:
+        """Return whether the pool depends on `feature`. A feature unknown to this version counts as required."""
+        if feature in (Feature.IPV4, Feature.IPV6):
+            return self.family in ("", feature)
+        if feature == Feature.EGRESS:
+            return self.egress
+        return self.conntrack_sync or feature != Feature.CONNTRACK_SYNC
+
+
+@lru_cache(maxsize=16_384)
+def family_of(prefixes: tuple[str, ...]) -> str:
+    """The address family of these prefixes; empty if they are of both."""
+    families = {Feature.IPV6 if ":" in prefix else Feature.IPV4 for prefix in prefixes}
+    return families.pop() if len(families) == 1 else ""
+
+
+def needs_of(spec: PoolSpec) -> Needs:
+    """Return the address family and features (egress, conntrack sync) that the pool requires of a gateway."""
+    return Needs(family_of(spec.addresses), bool(spec.locator), bool(spec.locator or spec.session_addresses))
+
+
+def restricted(world: World, needs: Needs) -> World:
+    """Return a copy of `world` whose agent reports omit faults in address families and features outside `needs`."""
+    edges = world.edge_reports
+    if needs.family:
+        edges = {
+            edge: replace(report, gateways={name: seen.over(needs.family) for name, seen in report.gateways.items()})
+            for edge, report in edges.items()
+        }
+    nodes = {name: _relevant(report, needs) for name, report in world.node_reports.items()}
+    return replace(world, edge_reports=edges, node_reports=nodes)
+
+
+def _relevant(report: NodeReport, needs: Needs) -> NodeReport:
+    failed = [each for each in report.preconditions if not each.ok]
+    if not failed and not report.lacking:
+        return report
+    return replace(
+        report,
+        ready=not any(needs.includes(each.feature) for each in failed) if failed else report.ready,
+        preconditions=tuple(each for each in report.preconditions if needs.includes(each.feature)),
+        lacking=tuple(what for what in report.lacking if needs.includes(report.lacking_features.get(what, ""))),
+    )
+
+
+def gateways_for(
+    needs: Needs, views: Callable[[Needs], Mapping[str, GatewayView]], owner: str | None
+) -> tuple[Needs, Mapping[str, GatewayView]]:
+    """Return (the requirements applied, each gateway's health), counting only faults that affect the pool's `needs`.
+
+    If one address family is down on every gateway in service, a dual-stack pool uses only the other family's health.
+    """
+    whole = views(needs)
+    if needs.family:
+        return needs, whole
+    dual = {name: view for name, view in whole.items() if view.answers or view.usable}
+    if owner not in dual and all(view.drained or view.blocked for view in dual.values()):
+        for family, lost in ((Feature.IPV4, "IPv6"), (Feature.IPV6, "IPv4")):
+            partial = views(less := replace(needs, family=family))
+            # Use `ready` because, unlike `answers`, it does not depend on which family's reply arrived first.
+            if any(view.ready and not (dual and view.blocked) for name, view in partial.items() if name not in dual):
+                return less, {name: replace(view, lost_family=lost) for name, view in partial.items()}
+    return needs, whole

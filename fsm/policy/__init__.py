@@ -1,0 +1,1 @@
+"""The egress policy's state machine: `table` defines it, `view` holds its inputs, and `core` runs it."""

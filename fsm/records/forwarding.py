@@ -1,0 +1,89 @@
+"""Records for the two halves of port forwarding: from an edge's address to a pool, and from a pool to a service."""
+
+from dataclasses import astuple, dataclass
+from functools import lru_cache
+from hashlib import sha256
+
+EVERY_PORT, FIRST_PORT, HOST = "EveryPort", "FirstPort", "Host"
+"""The values of `Forward.check`."""
+MAX_SHIFTED = 1024
+"""The longest range that can be forwarded to other port numbers, since each port takes an entry in an nftables map."""
+MAX_PROXIED = 256
+"""The most addresses of one pool for which an edge answers ARP and NDP; each takes a neighbour entry."""
+
+
+def socket_text(host: str, first: int, last: int) -> str:
+    """Format ports as HOST:FIRST-LAST, leaving out an empty host and a last port that equals the first."""
+    ports = str(first) if first == last else f"{first}-{last}"
+    return f"[{host}]:{ports}" if ":" in host else f"{host}:{ports}" if host else ports
+
+
+@dataclass(frozen=True, slots=True)
+class PortRule:
+    """Destination NAT of the `tcp` or `udp` ports `port` to `end_port` of `address`, to the address `to`."""
+
+    address: str
+    protocol: str
+    port: int
+    end_port: int
+    to: str
+
+    @property
+    def version(self) -> int:
+        """The IP version, which both addresses share."""
+        return 6 if ":" in self.address + self.to else 4
+
+    @property
+    def ports(self) -> range:
+        """The ports that clients connect to."""
+        return range(self.port, self.end_port + 1)
+
+    @property
+    def label(self) -> str:
+        """What clients connect to, such as `443/tcp` or `192.0.2.7:5000-5010/udp`."""
+        return f"{socket_text(self.address, self.port, self.end_port)}/{self.protocol}"
+
+    def translated(self, port: int) -> int:
+        """Return the destination port that `port` has after the NAT."""
+        return port
+
+    def overlaps(self, other: "PortRule") -> bool:
+        """Return whether both rules claim the same port of the same address."""
+        same = (self.address, self.protocol, self.version) == (other.address, other.protocol, other.version)
+        return same and self.port <= other.end_port and other.port <= self.end_port
+
+
+@dataclass(frozen=True, slots=True)
+class PortMapping(PortRule):
+    """On an edge: sends ports of `address` to the pool address `to`. An empty `address` means all of the edge's own."""
+
+
+@dataclass(frozen=True, slots=True)
+class Forward(PortRule):
+    """On a gateway: sends ports of the pool address `address` to a service. An empty `to` means the gateway itself."""
+
+    to_port: int
+    """The service's port for `port`; the rest of a range follows it."""
+    masquerade: bool = True
+    check: str = EVERY_PORT
+    udp_request: str = ""
+    """A datagram, in hexadecimal, to which the service must reply."""
+
+    def translated(self, port: int) -> int:
+        return port - self.port + self.to_port
+
+    @property
+    def target(self) -> str:
+        """The service's address and ports, such as `192.168.1.20:443` or `gateway:8080`."""
+        return socket_text(self.to or "gateway", self.to_port, self.translated(self.end_port))
+
+
+@lru_cache(maxsize=4096)
+def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False) -> str:
+    """Return the hash by which an agent confirms that it applies these settings; "" if there is nothing to apply.
+
+    An older agent ignores them and reports no hash, so it cannot seem to work.
+    """
+    if not rules and not proxy_neighbors:
+        return ""
+    return sha256(repr(([astuple(rule) for rule in rules], proxy_neighbors)).encode()).hexdigest()[:16]

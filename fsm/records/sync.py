@@ -1,0 +1,24 @@
+"""The parts of desired state and reports that concern conntrack sync."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class SyncPeer:
+    """Another gateway of the group, with its LAN address and the TLS certificate to expect (DER in base64).
+
+    A peer without a certificate runs a version from before TLS, and needs the legacy transport.
+    """
+
+    name: str
+    address: str
+    certificate: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SyncReport:
+    """A gateway's `SyncState` with each expected peer, by name, and the peers that use the legacy transport."""
+
+    peers: Mapping[str, str] = field(default_factory=dict)
+    unencrypted: tuple[str, ...] = ()

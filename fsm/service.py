@@ -1,0 +1,84 @@
+"""Adjusts gateway health by a pool's service health check. A check that fails on every gateway causes no failover."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fsm.records import Condition, NodePoolReport, PoolSpec
+from fsm.records.forwarding import digest
+from fsm.types import Judgement, Probe
+from fsm.witness import GatewayView
+
+SERVICE_DOWN, SERVICE_DEGRADED = "ServiceDown", "ServiceDegraded"
+
+_DOWN = (Judgement.DEAD, Judgement.UNFIT)
+_RANK: Mapping[str, int] = {Probe.PASSING: 0, Probe.DOUBTFUL: 1, Probe.UNKNOWN: 2, Probe.FAILING: 3}
+_TEXT: Mapping[str, str] = {Probe.DOUBTFUL: "is unstable", Probe.UNKNOWN: "has no result", Probe.FAILING: "fails"}
+
+
+def worst(*results: tuple[str, str]) -> tuple[str, str]:
+    """Return the worst of several (`Probe` value, error message) results of a pool's checks."""
+    return max(results, key=lambda result: _RANK[result[0]])
+
+
+def with_service(
+    gateways: Mapping[str, GatewayView], spec: PoolSpec, reports: Mapping[str, NodePoolReport]
+) -> Mapping[str, GatewayView]:
+    """Return the gateways' health with the results of the pool's health check added.
+
+    A gateway with a worse result than another live gateway is marked as not ready for this pool.
+    """
+    if not spec.checked or (spec.empty and not spec.forwards):
+        return gateways
+    reports = {name: report for name, report in reports.items() if report.forwarded == digest(spec.forwards)}
+    results = {
+        name: reports[name].service if name in reports and (view.heard or reports[name].service == Probe.FAILING)
+        else Probe.UNKNOWN
+        for name, view in gateways.items()
+    }  # fmt: skip
+    live = (
+        results[name] for name, view in gateways.items() if view.answers or (view.heard and view.judgement not in _DOWN)
+    )
+    best = min(live, key=_RANK.__getitem__, default=Probe.FAILING)
+    return {
+        name: _compared(replace(view, service=results[name], blocked=results[name] == Probe.FAILING), best)
+        for name, view in gateways.items()
+    }
+
+
+def _compared(view: GatewayView, best: str) -> GatewayView:
+    if _RANK[view.service] <= _RANK[best]:
+        return view
+    text = f"the health check {_TEXT[view.service]}"
+    view = replace(view, ready=False, not_ready=(*view.not_ready, text))
+    if view.service != Probe.FAILING:
+        return view
+    if best == Probe.PASSING and view.judgement in (Judgement.HEALTHY, Judgement.SUSPECT, Judgement.NONE):
+        return replace(view, usable=False, judgement=Judgement.IMPAIRED, lacking=(*view.lacking, text))
+    return replace(view, usable=False)
+
+
+def service_conditions(
+    owner: str | None, gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
+) -> list[Condition]:
+    """Return a ServiceDown or ServiceDegraded condition unless the health check passes on every gateway in service.
+
+    `gateways` must come from `with_service`.
+    """
+    unhealthy = {
+        n: g for n, g in gateways.items() if g.service in _TEXT and (n == owner or not (g.drained or g.leaving))
+    }
+    if not unhealthy:
+        return []
+    by_result: dict[tuple[str, str], list[str]] = {}
+    for name in sorted(unhealthy, key=lambda name: name != owner):
+        error = reports[name].service_error if name in reports else ""
+        by_result.setdefault((unhealthy[name].service, f" ({error})" if error else ""), []).append(name)
+    parts = (f"{_TEXT[result]} on {', '.join(names)}{error}" for (result, error), names in by_result.items())
+    text = f"the health check {'; '.join(parts)}"
+    if owner is None or owner not in unhealthy:
+        return [Condition(SERVICE_DEGRADED, "NotPassingOnStandby", text)]
+    if unhealthy[owner].service != Probe.FAILING:
+        return [Condition(SERVICE_DEGRADED, "NotPassingOnOwner", text)]
+    if any(gateway.service == Probe.PASSING for gateway in gateways.values()):
+        return [Condition(SERVICE_DOWN, "FailingOnOwner", text)]
+    return [Condition(SERVICE_DOWN, "PassingNowhere", f"{text}; it passes on no gateway, so the pool stays")]

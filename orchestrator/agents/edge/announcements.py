@@ -1,0 +1,57 @@
+"""Batches the edge's pool status reports when gateways announce or withdraw pool prefixes over BGP.
+
+When a BGP session fails, its routes are withdrawn one by one. A report for each would slow down the failover.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+
+from fsm.fence import Accepted
+from fsm.ports import Clock
+from orchestrator.agents.edge import state as edge_state
+
+AFTER_S = 0.05
+"""Route changes within this window are reported together."""
+
+
+class Heard:
+    """Collects the pools whose BGP announcements changed and passes them to `report` in batches.
+
+    `pools` returns each pool's current routing command. Reports are deferred while `busy` returns True.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        pools: Callable[[], Mapping[str, Accepted]],
+        busy: Callable[[], bool],
+        report: Callable[[Collection[str]], None],
+    ) -> None:
+        self._clock, self._pools, self._busy, self._report = clock, pools, busy, report
+        self._names: set[str] = set()
+        self._wake = asyncio.Event()
+        self._by_prefix: tuple[object, dict[str, list[str]]] = (None, {})
+
+    def note(self, prefix: str) -> None:
+        """Queue a report for each pool that has `prefix`, whose BGP route changed. Called by the netlink reader."""
+        pools = self._pools()
+        if self._by_prefix[0] is not pools:
+            self._by_prefix = (pools, edge_state.by_prefix(pools))
+        affected = self._by_prefix[1].get(prefix)
+        if affected:
+            self._names.update(affected)
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Report the pools whose BGP announcements changed, in batches, until cancelled.
+
+        A batch waits for running failovers, which a thousand reports would slow down.
+        """
+        while True:
+            await self._wake.wait()
+            await self._clock.sleep(AFTER_S)
+            while self._busy():
+                await self._clock.sleep(AFTER_S)
+            self._wake.clear()
+            names, self._names = self._names, set()
+            self._report(names)

@@ -1,0 +1,132 @@
+"""Tracks the edge's BGP and BFD session with each gateway.
+
+BIRD exports the routes it learns to a kernel routing table, the signal table. A gateway always announces the address
+that the edge probes, so the deletion of that route shows that the session is down. BIRD is polled only to check that
+the table can be trusted.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from birdctl.commands import Bird
+from birdctl.errors import BirdError
+from dataplane.rtnetlink.events import RouteChange
+from fsm.ports import Clock
+from fsm.records import Tunnel
+from fsm.types import Session
+
+POLL_S = 0.2
+TOGETHER_S = 0.05
+"""Sessions that go down within this time of each other count as simultaneous."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    neighbor: str
+    probe: str
+    routed: bool = False
+    bfd_up: bool = False
+    was_up: bool = False
+    """Whether the session has been up since the current BIRD process started."""
+    down_at_s: float | None = None
+
+
+class Sessions:
+    """Tracks whether the edge's BGP session with each gateway is up.
+
+    When a session goes down, the netlink reader calls `on_change` synchronously.
+    """
+
+    def __init__(self, bird: Bird, clock: Clock, on_change: Callable[[str], None]) -> None:
+        self._bird, self._clock, self._on_change = bird, clock, on_change
+        self._peers: dict[str, _Peer] = {}
+        self._process: str | None = None
+        self.bird_answers = False
+
+    def follow(self, tunnels: Iterable[Tunnel], routes: Iterable[str]) -> None:
+        """Set the tunnels whose BGP sessions are tracked. `routes` lists the prefixes that BIRD has learned."""
+        present = set(routes)
+        peers: dict[str, _Peer] = {}
+        for tunnel in tunnels:
+            peer = self._peers.get(tunnel.name)
+            probe = f"{tunnel.probe_ipv4}/32"
+            if peer is None or peer.probe != probe or peer.neighbor != tunnel.gateway_ipv4:
+                peer = _Peer(tunnel.gateway_ipv4, probe, routed=probe in present)
+            peers[tunnel.name] = peer
+        self._peers = peers
+
+    def on_route(self, change: RouteChange) -> None:
+        """Update a gateway's session state when BIRD adds or deletes the kernel route to its probe address."""
+        for gateway, peer in self._peers.items():
+            if peer.probe == change.prefix and peer.routed != change.added:
+                peer.routed = change.added
+                peer.was_up = peer.was_up or (change.added and peer.bfd_up)
+                peer.down_at_s = None if change.added else self._clock.now()
+                self._on_change(gateway)
+
+    def fell_s(self, gateway: str) -> float | None:
+        """Return when the BGP session with `gateway` went down, or None if it is up or was never seen to fail."""
+        peer = self._peers.get(gateway)
+        return peer.down_at_s if peer else None
+
+    def word(self, gateway: str, probes_pass: Callable[[str], bool]) -> tuple[Session, str]:
+        """Return the state of the BGP session with `gateway` (up, down or unknown), and the reason if unknown.
+
+        `probes_pass` returns whether the probes through a given gateway succeed.
+        """
+        peer = self._peers.get(gateway)
+        if peer is None:
+            return Session.UNKNOWN, "no tunnel"
+        if not self.bird_answers:
+            return Session.UNKNOWN, "BIRD is not responding"
+        if peer.routed:
+            return (Session.UP, "") if peer.bfd_up else (Session.UNKNOWN, "BFD is not up")
+        if not peer.was_up:
+            return Session.UNKNOWN, "never up in this BIRD process"
+        if self._all_down_together(peer) and all(probes_pass(name) for name in self._peers):
+            return Session.UNKNOWN, "all sessions went down at once while probes pass"
+        return Session.DOWN, ""
+
+    def _all_down_together(self, peer: _Peer) -> bool:
+        down_times = [other.down_at_s for other in self._peers.values() if other.was_up]
+        stamps = [stamp for stamp in down_times if stamp is not None]
+        if peer.down_at_s is None or len(stamps) < 2 or len(stamps) < len(down_times):
+            return False
+        return max(stamps) - min(stamps) <= TOGETHER_S
+
+    async def run(self) -> None:
+        """Poll BIRD until cancelled."""
+        while True:
+            await self.poll()
+            await self._clock.sleep(POLL_S)
+
+    async def poll(self) -> None:
+        """Read BIRD's BFD sessions once, and detect whether BIRD is unreachable or has restarted."""
+        try:
+            up = {str(session.address) for session in await self._bird.bfd_sessions() if session.up}
+        except BirdError:
+            self._mark_bird_unreachable()
+            return
+        before = {name: self._key(peer) for name, peer in self._peers.items()}
+        process = self._bird.process
+        if self._process is not None and process != self._process:
+            for peer in self._peers.values():
+                peer.was_up = False
+        self._process, self.bird_answers = process, True
+        for peer in self._peers.values():
+            peer.bfd_up = peer.neighbor in up
+            peer.was_up = peer.was_up or (peer.routed and peer.bfd_up)
+        for name, peer in self._peers.items():
+            if before[name] != self._key(peer):
+                self._on_change(name)
+
+    def _mark_bird_unreachable(self) -> None:
+        changed, self.bird_answers = self.bird_answers, False
+        for peer in self._peers.values():
+            peer.bfd_up = peer.was_up = False
+        if changed:
+            for name in self._peers:
+                self._on_change(name)
+
+    def _key(self, peer: _Peer) -> tuple[bool, bool, bool, bool]:
+        return (self.bird_answers, peer.routed, peer.bfd_up, peer.was_up)

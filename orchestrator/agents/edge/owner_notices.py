@@ -1,0 +1,55 @@
+"""Tells each gateway over UDP whether this edge routes a pool to it (see `dataplane.owner_notices`).
+
+This is done only for pools with a session address: a floating SNAT address that must follow the pool's traffic.
+"""
+
+import asyncio
+from contextlib import suppress
+
+from dataplane.owner_notices import INTERVAL_S, Channel, Notice, pool_id
+from orchestrator.agents.controller import Duty
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.state import device_name
+from orchestrator.config.edge_agent import EdgeAgentConfig
+
+
+class OwnerNotices(Duty):
+    """Sends UDP messages from the edge that tell each gateway whether a pool is currently routed to it.
+
+    No socket is opened unless a pool's command sets `notify`.
+    """
+
+    def __init__(self, config: EdgeAgentConfig, steering: PoolSteering) -> None:
+        self._config, self._steering = config, steering
+        self._channels: dict[tuple[str, str, str], Channel] = {}
+
+    async def run(self) -> None:
+        """Tell the gateways which pools are routed to them, after each pool change and every INTERVAL_S."""
+        changed = self._steering.pools_changed
+        while True:
+            changed.clear()
+            self._send()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(INTERVAL_S if self._channels else None):
+                    await changed.wait()
+
+    def _send(self) -> None:
+        state, moves = self._steering.state, self._steering.moves
+        commands = {name: each.command for name, each in state.fence.pools.items() if each.command.notify}
+        tunnels = state.base.tunnels if commands else ()
+        gateways = {(device_name(self._config, t), t.edge_ipv4, t.gateway_ipv4): t.name for t in tunnels}
+        for ends in self._channels.keys() - gateways.keys():
+            self._channels.pop(ends).close()
+        installed = [
+            (pool_id(name), command)
+            for name, command in commands.items()
+            if (seen := moves.at(name).sight) and seen.installed
+        ]
+        for ends, gateway in gateways.items():
+            notices = [Notice(pool, command.epoch, command.owner == gateway) for pool, command in installed]
+            self._channels.setdefault(ends, Channel(*ends)).send(notices)
+
+    async def close(self) -> None:
+        """Close the UDP sockets to the gateways."""
+        for channel in self._channels.values():
+            channel.close()

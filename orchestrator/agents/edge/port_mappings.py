@@ -1,0 +1,192 @@
+"""The edge controller that maps public ports to pool addresses, and answers ARP and NDP for addresses on its link.
+
+A failover changes nothing here: the DNAT target is a pool address, and only the route to that address changes.
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from ipaddress import ip_address, ip_interface, ip_network
+from itertools import pairwise
+
+from dataplane.conntrack.stale import delete_outdated, delete_untranslated
+from dataplane.host.sockets import REMOTE, Listener, default_source, listeners, ports_in_use
+from dataplane.model import KernelState, Route
+from dataplane.nft.forwarding import mapping_rules
+from dataplane.rtnetlink.lookup import Hop, RouteLookup
+from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
+from fsm.listing import few
+from fsm.overlap import meet, span
+from fsm.records import EdgePool, PathFault
+from fsm.records.forwarding import PortMapping, digest
+from orchestrator.agents.controller import Duty, Wanted
+from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.config.edge_agent import EdgeAgentConfig
+
+PROXY_NDP = "net.ipv6.conf.all.proxy_ndp"
+_FALLBACK_METRIC = 4096
+"""Lets another program's route to an extra address, such as a blackhole for BGP, stay in force."""
+
+
+@dataclass(frozen=True)
+class _Host:
+    """The edge's addresses, default routes and listening sockets, apart from its tunnels."""
+
+    subnets: Mapping[str, int] = field(default_factory=dict)
+    """The interface index of each ADDRESS/LENGTH."""
+    uplinks: Mapping[int, Hop] = field(default_factory=dict)
+    """The default route of each IP version."""
+    listening: Sequence[Listener] = ()
+
+    @property
+    def own(self) -> set[str]:
+        return {cidr.partition("/")[0] for cidr in self.subnets}
+
+    @property
+    def routers(self) -> set[str]:
+        return {hop.via for hop in self.uplinks.values() if hop.via}
+
+    def proxies(self, address: str) -> set[Proxy]:
+        """Return proxy ARP or NDP entries for `address`: one per interface in its subnet, or else on the uplink."""
+        parsed = ip_address(address)
+        on_link = {(index, address) for cidr, index in self.subnets.items() if parsed in ip_interface(cidr).network}
+        uplink = self.uplinks.get(parsed.version)
+        return on_link or ({(uplink.index, address)} if uplink else set())
+
+
+class PortMappings(Duty):
+    """Applies the `portMappings` and `proxyNeighbors` of the pools in the edge's saved state.
+
+    A port on which the edge itself listens is never mapped, so that no manifest can lock out SSH.
+    """
+
+    def __init__(self, config: EdgeAgentConfig, steering: PoolSteering) -> None:
+        self._config, self._steering, self._shell = config, steering, steering.shell
+        self._lookup = RouteLookup()
+        self._host = _Host()
+        self._digests: dict[str, str] = {}
+        self._wanted = Wanted()
+        self._active: list[PortMapping] = []
+        self._applied = self._active
+        self._proxied: set[str] = set()
+        self._faults: list[PathFault] = []
+        self._may_have_proxies = True
+
+    def _pools(self) -> dict[str, EdgePool]:
+        commands = edge_state.commands(self._steering.state).items()
+        return {n: c for n, c in commands if (c.port_mappings or c.proxy_neighbors) and c.owner and not c.deleted}
+
+    def observe(self) -> None:
+        """Request a reconcile pass if a pool's port mappings or proxy ARP and NDP setting have changed."""
+        if _digests(self._pools()) != self._digests:
+            self._shell.stirred = True
+
+    async def prepare(self) -> None:
+        """Install the port mappings' DNAT rules, and compute the routes and the addresses for proxy ARP and NDP."""
+        pools = self._pools()
+        if not (pools or self._applied or self._digests):
+            return
+        stated = [mapping for _, pool in sorted(pools.items()) for mapping in pool.port_mappings]
+        host = self._host = await self._read_host({mapping.protocol for mapping in stated})
+        self._digests, self._faults, self._active = _digests(pools), [], []
+        for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
+            self._active.extend(self._usable(mapping))
+        extra = {mapping.address for mapping in self._active if mapping.address} - host.own
+        prefixes = (ip_network(prefix) for pool in pools.values() if pool.proxy_neighbors for prefix in pool.prefixes)
+        self._proxied = extra.union(str(address) for net in prefixes for address in net) - host.own - host.routers
+        self._wanted = Wanted(
+            KernelState(
+                routes=frozenset(self._routes(extra)),
+                sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
+                nft=mapping_rules(self._active, self._config.wireguard.interface_prefix),
+            )
+        )
+        await self._shell.reconciler.ensure_rules()
+        self._steering.mapped = self._digests
+
+    async def _read_host(self, protocols: set[str]) -> _Host:
+        links = self._lookup.read_links()
+        outside = {link.name: index for index, link in links.items() if not link.ours}
+        addresses = self._lookup.read_addresses(links)
+        inside = {each.cidr.partition("/")[0] for each in addresses if each.device not in outside}
+        sources = {version: default_source(version) for version in REMOTE}
+        hops = {
+            version: self._lookup.route(source, REMOTE[version], 0) for version, source in sources.items() if source
+        }
+        return _Host(
+            {each.cidr: outside[each.device] for each in addresses if each.device in outside},
+            {version: hop for version, hop in hops.items() if hop},
+            [each for each in await asyncio.to_thread(listeners, protocols) if each.address not in inside],
+        )
+
+    def _usable(self, mapping: PortMapping) -> Iterator[PortMapping]:
+        """Yield the port ranges of `mapping` on which the edge itself does not listen, and record conflicts as faults.
+
+        Yields nothing if the mapping's address is that of the edge's router, or the edge's public address behind NAT.
+        """
+        host = self._host
+        if mapping.address in host.routers:
+            self._fault(mapping, "in-use", "that is the address of the edge's router", "choose another address")
+            return
+        if mapping.address in {tunnel.endpoint for tunnel in self._steering.state.base.tunnels} - host.own:
+            self._fault(mapping, "in-use", "behind 1:1 NAT the edge never sees that address", "leave the address out")
+            return
+        if not mapping.address and not any(_is_reachable(address, mapping.version) for address in host.own):
+            self._fault(mapping, "uplink", f"the edge has no IPv{mapping.version} address", "add one to its uplink")
+        taken = ports_in_use(mapping, host.listening) if mapping.address in {"", *host.own} else []
+        if taken:
+            fix = f"choose another port, or stop the program that 'ss -lnp sport = {taken[0]}' shows"
+            self._fault(mapping, "in-use", f"the edge itself listens on port {few(map(str, taken))}", fix)
+        for below, above in pairwise([mapping.port - 1, *taken, mapping.end_port + 1]):
+            if above - below > 1:
+                yield replace(mapping, port=below + 1, end_port=above - 1)
+
+    def _fault(self, mapping: PortMapping, kind: str, why: str, fix: str) -> None:
+        detail = f"{mapping.label} is not forwarded: {why}"
+        self._faults.append(PathFault(kind, detail, (str(ip_network(mapping.to)),), fix=fix))
+
+    def _routes(self, extra: set[str]) -> Iterator[Route]:
+        """Yield routes into a tunnel for `extra`, the port mappings' public addresses that the edge does not have.
+
+        WireGuard then discards packets to unmapped ports, which would otherwise loop between the edge and its router.
+        Proxy ARP also needs the route: the kernel answers only for an address that it routes to another interface.
+        """
+        pools = self._steering.state.base.accept
+        device = min((lane.device for lane in self._steering.tunnels.lanes.values()), default=None)
+        for address in extra if device else ():
+            if not any(meet(span(address), span(prefix)) for prefix in pools):
+                yield Route(address, self._config.tables.main, device, metric=_FALLBACK_METRIC)
+
+    def wanted(self) -> Wanted:
+        return self._wanted
+
+    async def act(self) -> None:
+        """Update the proxy ARP and NDP entries, and delete conntrack entries that contradict the port mappings."""
+        with self._shell.problems.contained("port mappings"):
+            # An agent that lost its state file removes nothing until it knows its pools again.
+            if self._proxied or (self._may_have_proxies and self._steering.wanted().whole):
+                foreign = ensure_proxies({entry for address in self._proxied for entry in self._host.proxies(address)})
+                needed = any(":" in address for address in (*self._proxied, *(address for _, address in foreign)))
+                if not needed and self._shell.kernel.sysctls.read([PROXY_NDP]) == {PROXY_NDP: "1"}:
+                    await self._shell.reconciler.release_sysctl(PROXY_NDP)
+                self._may_have_proxies = bool(self._proxied)
+            if self._applied or self._active:
+                await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.own)
+                await asyncio.to_thread(delete_untranslated, self._active, self._host.own)
+                self._applied = self._active
+
+    def faults(self) -> Sequence[PathFault]:
+        return self._faults
+
+    async def close(self) -> None:
+        self._lookup.close()
+
+
+def _digests(pools: Mapping[str, EdgePool]) -> dict[str, str]:
+    return {name: digest(pool.port_mappings, pool.proxy_neighbors) for name, pool in pools.items()}
+
+
+def _is_reachable(text: str, version: int) -> bool:
+    address = ip_address(text)
+    return address.version == version and not (address.is_loopback or address.is_link_local)

@@ -1,0 +1,190 @@
+"""The edge agent's persisted state, and the kernel and BIRD configuration derived from it. No I/O."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
+from birdctl.commands import Network, network
+from birdctl.render import Bfd, BgpSession, EdgeConfig
+from dataplane.host.sysctl import IPV6_FORWARDING
+from dataplane.model import Address, KernelState, Link, Route
+from dataplane.nft.rules import EdgeRules
+from fsm.fence import Accepted, FenceState
+from fsm.records import AgentBase, EdgePool, Tunnel
+from orchestrator.config.edge_agent import EdgeAgentConfig
+
+
+@dataclass(frozen=True, slots=True)
+class EdgeState:
+    """The edge's state, saved before it is acted on so that the agent can restart while the store is down.
+
+    `parking_key` is the public key of a dummy peer on every tunnel. Assigning a prefix to that peer removes it from the
+    gateway's AllowedIPs.
+    """
+
+    parking_key: str
+    base: AgentBase = field(default_factory=AgentBase)
+    fence: FenceState = field(default_factory=FenceState)
+    endpoints: Mapping[str, str] = field(default_factory=dict)
+    """Each gateway's last endpoint. A recreated peer gets it, so that the edge can initiate the handshake."""
+    kept: frozenset[str] = frozenset()
+    """Gateways that left the tunnel config but still own pools, so their tunnels are retained."""
+    groups: frozenset[str] = frozenset()
+    """The failover groups that this edge belongs to."""
+    doubtful: frozenset[str] = frozenset()
+    """Possible orphans: the pools that the edge had on joining a group, which may have been deleted in its absence."""
+    schema: int = 1
+
+
+def told(state: EdgeState, base: AgentBase, groups: frozenset[str]) -> EdgeState:
+    """Return the state with a new tunnel config. A removed tunnel is retained while a pool is routed through it.
+
+    This protects traffic after etcd has been wiped, when the leader may not know every gateway yet. When an operator
+    removes a gateway, its pools are moved away first.
+    """
+    named, slots = {tunnel.name for tunnel in base.tunnels}, {tunnel.slot for tunnel in base.tunnels}
+    removed = (tunnel for tunnel in state.base.tunnels if tunnel.name not in named and tunnel.slot not in slots)
+    kept = tuple(tunnel for tunnel in removed if tunnel.name in _owners(state))
+    merged = replace(base, tunnels=(*base.tunnels, *kept)) if kept else base
+    doubtful = frozenset(commands(state)) if groups - state.groups else state.doubtful
+    kept_names = frozenset(tunnel.name for tunnel in kept)
+    return replace(state, base=merged, kept=kept_names, groups=groups, doubtful=doubtful)
+
+
+def released(state: EdgeState) -> EdgeState:
+    """Return `state` without the tunnels to removed gateways through which no pool is routed any more."""
+    idle = state.kept - _owners(state)
+    if not idle:
+        return state
+    tunnels = tuple(tunnel for tunnel in state.base.tunnels if tunnel.name not in idle)
+    return replace(state, base=replace(state.base, tunnels=tunnels), kept=state.kept - idle)
+
+
+def _owners(state: EdgeState) -> set[str | None]:
+    return {command.owner for command in commands(state).values() if not command.deleted}
+
+
+def device_name(config: EdgeAgentConfig, tunnel: Tunnel) -> str:
+    """The tunnel's interface on the edge."""
+    return f"{config.wireguard.interface_prefix}g{tunnel.slot}"
+
+
+def probe_source(tunnel: Tunnel) -> str:
+    """The IPv4 source address of the probes, from the last /24 of the tunnel range, which no gateway uses.
+
+    The tunnel's own address would not do: replies to it return even if the gateway's connection marks are broken.
+    """
+    first = int(IPv4Address(tunnel.edge_ipv4)) - tunnel.slot * 256 - tunnel.edge_index * 2
+    return str(IPv4Address(first + 255 * 256 + tunnel.edge_index))
+
+
+def probe_source_ipv6(tunnel: Tunnel) -> str:
+    """Return the IPv6 source address of the edge's probes, from /64 subnet 255 of the tunnel address range."""
+    first = int(IPv6Address(tunnel.edge_ipv6)) - (tunnel.slot << 64) - tunnel.edge_index * 2
+    return str(IPv6Address(first + (255 << 64) + tunnel.edge_index + 1))
+
+
+def probed(tunnel: Tunnel) -> list[tuple[str, str]]:
+    """Return the (source, destination) addresses of a tunnel's probes: IPv4 first, then IPv6 if it is in use."""
+    pairs = [(probe_source(tunnel), tunnel.probe_ipv4)]
+    return [*pairs, (probe_source_ipv6(tunnel), tunnel.probe_ipv6)] if tunnel.probe_ipv6 else pairs
+
+
+def by_gateway(base: AgentBase) -> dict[str, Tunnel]:
+    """Return the tunnels in `base`, keyed by the name of the gateway at their far end."""
+    return {tunnel.name: tunnel for tunnel in base.tunnels}
+
+
+def commands(state: EdgeState) -> dict[str, EdgePool]:
+    """Return the routing command that is currently in force on this edge for each pool, keyed by pool name."""
+    return {pool: accepted.command for pool, accepted in state.fence.pools.items()}
+
+
+def by_prefix(pools: Mapping[str, Accepted]) -> dict[str, list[str]]:
+    """Map each IP prefix to the names of the pools whose current routing command includes it."""
+    found: dict[str, list[str]] = {}
+    for pool, accepted in pools.items():
+        for prefix in accepted.command.prefixes:
+            found.setdefault(prefix, []).append(pool)
+    return found
+
+
+def steering_route(config: EdgeAgentConfig, prefix: str, tunnel: Tunnel, mtu: int) -> Route:
+    """The route that sends a pool prefix into its owner's tunnel."""
+    return Route(prefix, config.tables.main, device_name(config, tunnel), mtu_lock=mtu)
+
+
+def kernel_state(config: EdgeAgentConfig, state: EdgeState, pools: Mapping[str, EdgePool]) -> KernelState:
+    """Return the edge's desired links, addresses, routes and sysctls. A pool without an owner gets no route."""
+    mtu, tunnels = state.base.mtu, by_gateway(state.base)
+    links, addresses, routes = set(), set(), set()
+    sysctls = {"net.ipv4.ip_forward": "1"}
+    for name, tunnel in tunnels.items():
+        device = device_name(config, tunnel)
+        links.add(Link(device, "wireguard", mtu, f"bgplb:{name}"))
+        addresses |= {Address(device, f"{tunnel.edge_ipv4}/31"), Address(device, f"{probe_source(tunnel)}/32")}
+        # The peer address too: the kernel recreates a flushed connected route only when the address is added again.
+        routes |= {Route(f"{to}/32", config.tables.main, device) for to in (tunnel.probe_ipv4, tunnel.gateway_ipv4)}
+        if tunnel.edge_ipv6:
+            addresses |= {Address(device, f"{tunnel.edge_ipv6}/127")}
+            addresses |= {Address(device, f"{probe_source_ipv6(tunnel)}/128")}
+            ends = tunnel.probe_ipv6, tunnel.gateway_ipv6
+            routes |= {Route(f"{to}/128", config.tables.main, device) for to in ends}
+            sysctls[IPV6_FORWARDING] = "1"
+        # Loose mode: during a drain, replies arrive on a tunnel that the route no longer points at (RFC 3704).
+        sysctls[f"net.ipv4.conf.{device}.rp_filter"] = "2"
+    for command in pools.values():
+        owner = tunnels.get(command.owner or "")
+        if owner is not None:
+            routes |= {steering_route(config, prefix, owner, mtu) for prefix in command.prefixes}
+    return KernelState(frozenset(links), frozenset(addresses), frozenset(routes), sysctls=sysctls)
+
+
+def nft_rules(config: EdgeAgentConfig, base: AgentBase) -> str | None:
+    """Render the edge's nftables ruleset, or return None if the edge has no tunnel."""
+    devices = tuple(sorted(device_name(config, tunnel) for tunnel in base.tunnels))
+    return EdgeRules(devices, base.mtu).ruleset() if devices else None
+
+
+def probe_prefixes(tunnel: Tunnel) -> tuple[Network, ...]:
+    """Return the host prefixes of a gateway's probe addresses, which it always announces over BGP.
+
+    The IPv6 prefix enables the BGP session's IPv6 channel.
+    """
+    texts = [f"{tunnel.probe_ipv4}/32"] + ([f"{tunnel.probe_ipv6}/128"] if tunnel.probe_ipv6 else [])
+    return tuple(network(text) for text in texts)
+
+
+def bird_config(config: EdgeAgentConfig, base: AgentBase) -> EdgeConfig | None:
+    """Build the configuration of the edge's dedicated BIRD; None without a tunnel."""
+    if not base.tunnels:
+        return None
+    pools = tuple(network(prefix) for prefix in base.accept)
+    sessions = tuple(
+        BgpSession(
+            name=tunnel.name,
+            interface=device_name(config, tunnel),
+            local=ip_address(tunnel.edge_ipv4),
+            neighbor=ip_address(tunnel.gateway_ipv4),
+            far_asn=tunnel.gateway_asn,
+            accept=(*probe_prefixes(tunnel), *pools),
+        )
+        for tunnel in base.tunnels
+    )
+    first = base.tunnels[0]
+    return EdgeConfig(
+        router_id=IPv4Address(first.edge_ipv4),
+        asn=first.edge_asn,
+        sessions=sessions,
+        hold_time_s=base.hold_time_s,
+        bfd=Bfd(base.bfd_interval_ms, base.bfd_multiplier),
+        signal_table=config.tables.signal,
+        import_extra=config.bird.import_extra,
+        local_include=config.bird.local_include,
+    )
+
+
+def own_prefixes(tunnel: Tunnel) -> frozenset[str]:
+    """Return the permanent AllowedIPs of a gateway's peer: its tunnel and probe addresses in each address family."""
+    ends = {f"{tunnel.gateway_ipv4}/32"} | ({f"{tunnel.gateway_ipv6}/128"} if tunnel.gateway_ipv6 else set())
+    return frozenset(ends | {str(prefix) for prefix in probe_prefixes(tunnel)})

@@ -1,0 +1,73 @@
+"""Checks that gateways accept new connections, with one TCP probe per tunnel and address family."""
+
+from collections.abc import Callable
+
+from dataplane.probe.connect import ConnectProbe
+from fsm.ports import Clock
+from fsm.records import AgentBase
+from orchestrator.agents.edge import state as edge_state
+from orchestrator.config.edge_agent import EdgeAgentConfig
+
+GRACE_MISSES = 15
+"""Missed probes that are ignored while a gateway has never replied, since it may still be setting up."""
+
+_BOTH = slice(None)
+
+_Key = tuple[str, str, str]
+"""A probe's identity: interface, source and destination."""
+
+
+class Newcomers:
+    """The TCP probes of all gateways. `on_change` is called when one starts or stops getting replies."""
+
+    def __init__(self, config: EdgeAgentConfig, clock: Clock, on_change: Callable[[], None]) -> None:
+        self._config, self._clock, self._on_change = config, clock, on_change
+        self._probes: dict[str, dict[_Key, ConnectProbe]] = {}
+
+    def follow(self, base: AgentBase) -> None:
+        """Start and stop TCP probes to match the tunnels in `base`. Unchanged probes keep their history."""
+        before, self._probes = self._probes, {}
+        for name, tunnel in edge_state.by_gateway(base).items():
+            device, known = edge_state.device_name(self._config, tunnel), before.get(name, {})
+            keys = [(device, source, to) for source, to in edge_state.probed(tunnel)]
+            self._probes[name] = {key: known.pop(key) if key in known else self._start(*key) for key in keys}
+        for obsolete in before.values():
+            for probe in obsolete.values():
+                probe.close()
+
+    def _start(self, device: str, source: str, destination: str) -> ConnectProbe:
+        probe = ConnectProbe(device, source, destination, self._clock, self._on_change)
+        probe.start()
+        return probe
+
+    def word(self, gateway: str, families: slice = _BOTH) -> str:
+        """Return the gateway's worst TCP probe result: "passing", "unknown" or "failing".
+
+        `families` is a slice of (IPv4, IPv6) that selects the probes to consider.
+
+        A probe that never got a reply is inconclusive, since a firewall may admit clients but not the probe. It fails
+        only if another gateway replies over the same IP version. That also finds a bad gateway right after a restart.
+        """
+        probes = dict(list(self._probes.get(gateway, {}).items())[families])
+        results = {probe.word for probe in probes.values()}
+        if "failing" in results or any(
+            not probe.answered and probe.missed >= GRACE_MISSES and self._answered_elsewhere(gateway, to)
+            for (_, _, to), probe in probes.items()
+        ):
+            return "failing"
+        return "passing" if results == {"passing"} else "unknown"
+
+    def _answered_elsewhere(self, gateway: str, destination: str) -> bool:
+        """Return whether any other gateway has ever replied to a TCP probe of the same IP version as `destination`."""
+        return any(
+            probe.answered and (":" in to) == (":" in destination)
+            for other, probes in self._probes.items()
+            for (_, _, to), probe in probes.items()
+            if other != gateway
+        )
+
+    def close(self) -> None:
+        """Stop probing."""
+        for probes in self._probes.values():
+            for probe in probes.values():
+                probe.close()

@@ -1,0 +1,182 @@
+"""Builds the status that an agent serves on its admin socket, in the format of `bgplb status`. No I/O.
+
+It uses only this host's state, so it shows where traffic goes even while etcd is unavailable.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from fsm.availability import PATH_BLOCKED, blocks
+from fsm.features import family_of
+from fsm.fence import Accepted
+from fsm.records import Condition, EdgePoolReport, EdgeReport, GatewayWitness, NodePoolReport, NodeReport
+from fsm.types import Heartbeat, Judgement, Probe, Session
+from fsm.witness import evidence_of, judge, lacking
+from orchestrator.agents.edge.plans import next_plans
+
+Json = dict[str, Any]
+SCHEMA = 1
+
+
+def edge_status(
+    name: str,
+    seen: EdgeReport | None,
+    pools: Mapping[str, EdgePoolReport],
+    held: Mapping[str, Accepted],
+    problems: Sequence[str],
+) -> Json:
+    """Build an edge's local status: each pool's owner and each gateway's health.
+
+    `held` has the routing command in force for each pool.
+    """
+    active = {pool: accepted for pool, accepted in held.items() if not accepted.command.deleted}
+    owners = {pool: accepted.command.owner for pool, accepted in active.items()}
+    gateways = seen.gateways if seen is not None else {}
+    edge: Json = {
+        "name": name,
+        "group": None,
+        "agent": str(Heartbeat.FRESH),
+        "bird": seen.bird if seen is not None else "unseen",
+        "highest_epoch": seen.highest_epoch if seen is not None else None,
+        "gateways": {gateway: asdict(observation) for gateway, observation in sorted(gateways.items())},
+        "problems": [],
+        "faults": [asdict(fault) for fault in seen.faults] if seen is not None else [],
+        "paths": {gateway: asdict(path) for gateway, path in seen.paths.items()} if seen is not None else {},
+    }
+    return {
+        **_envelope("edge", name, problems),
+        "pools": [_with_health(_edge_pool(name, pool, active[pool], pools.get(pool)), seen) for pool in sorted(active)],
+        "gateways": [
+            _gateway(gateway, observation, sorted(pool for pool, owner in owners.items() if owner == gateway))
+            for gateway, observation in sorted(gateways.items())
+        ],
+        "edges": [edge],
+    }
+
+
+def _with_health(pool: Json, observed: EdgeReport | None) -> Json:
+    """Return a pool's status entry, extended with its gateway's health and the edge faults that block its traffic.
+
+    The health covers only the address families that the pool uses.
+    """
+    if observed is None or pool["owner"] not in observed.gateways:
+        return pool
+    prefixes = tuple(pool["prefixes"])
+    owner = judge(observed.gateways[pool["owner"]].over(family_of(prefixes)), Heartbeat.FRESH)
+    blocked = [
+        asdict(Condition(PATH_BLOCKED, "NotForwarded", f.detail)) for f in observed.faults if blocks(f, prefixes)
+    ]
+    return pool | {"owner_judgement": str(owner), "conditions": [*blocked, *pool["conditions"]]}
+
+
+def _envelope(role: str, name: str, problems: Sequence[str]) -> Json:
+    store = {"revision": None, "age_ms": 0, "generation": None}
+    machine = {"role": role, "name": name}
+    return {"schema": SCHEMA, "machine": machine, "store": store, "leader": None, "problems": list(problems)}
+
+
+def _edge_pool(edge: str, pool: str, accepted: Accepted, report: EdgePoolReport | None) -> Json:
+    command, plan = accepted.command, next(iter(next_plans(accepted.command)), None)
+    state = "installed" if report is not None and report.installed else "not installed"
+    move: Json | None = None
+    if accepted.carried_out:
+        evidence = {"edge": edge, **(evidence_of(accepted.left) if accepted.left is not None else {})}
+        last = accepted.carried_out[-1]
+        move = {"to": last.target, "epoch": last.epoch, "cause": "executed by the edge", "evidence": evidence}
+    if move is not None and report is not None and report.outage_estimate_ms:
+        move["outage_estimate_ms"] = report.outage_estimate_ms
+    return {
+        **_pool(pool, state, command.owner, command.epoch, report.error if report is not None else ""),
+        "standby": plan.target if plan is not None else None,
+        "prefixes": list(command.prefixes),
+        "edges": {edge: {"epoch": command.epoch, "owner": command.owner, "phase": state}},
+        "last_move": move,
+    }
+
+
+def _pool(name: str, state: str, owner: str | None, epoch: int, error: str) -> Json:
+    return {
+        "name": name,
+        "group": None,
+        "state": state,
+        "owner": owner,
+        "target": None,
+        "standby": None,
+        "epoch": epoch,
+        "since": None,
+        "cause": "",
+        "prefixes": [],
+        "conditions": [{"type": "AgentError", "reason": "Refused", "message": error}] if error else [],
+        "edges": {},
+        "last_move": None,
+        "superseded": None,
+    }
+
+
+def _gateway(name: str, observed: GatewayWitness, carries: Sequence[str]) -> Json:
+    not_ready = [] if observed.session == Session.UP else [f"session not up ({observed.reason or observed.session})"]
+    not_ready += [] if observed.probe == Probe.PASSING else [f"probe {observed.probe}"]
+    not_ready += lacking(observed)
+    return {
+        "name": name,
+        "group": None,
+        "agent": "unseen",
+        "ready": not not_ready,
+        "not_ready": not_ready,
+        "session": observed.session,
+        "probe": observed.probe,
+        "judgement": str(judge(observed, Heartbeat.FRESH)),
+        "edges": {},
+        "evidence": evidence_of(observed),
+        "drained": False,
+        "leaving": False,
+        "carries": list(carries),
+    }
+
+
+def gateway_status(
+    name: str, seen: NodeReport | None, pools: Mapping[str, NodePoolReport], problems: Sequence[str]
+) -> Json:
+    """Build a gateway's local status: the pools that it announces and its failed readiness checks.
+
+    Whether the gateway is reachable is known only to the edges.
+    """
+    failed = [f"{p.name}: {p.detail}" if p.detail else p.name for p in seen.preconditions if not p.ok] if seen else []
+    ready = seen is not None and seen.ready
+    announced = [pool for pool, report in sorted(pools.items()) if report.announcing]
+    own = _gateway(name, GatewayWitness(), announced)
+    own |= {"agent": str(Heartbeat.FRESH), "ready": ready, "leaving": bool(seen and seen.leaving)}
+    own |= {"judgement": str(Judgement.NONE), "not_ready": failed or ([] if ready else ["checks incomplete"])}
+    own["faults"] = [asdict(fault) for fault in seen.faults] if seen else []
+    own["unproven"] = [f"nothing arrives from {edge}" for edge in seen.silent_edges] if seen else []
+    own["unproven"] += [f"health check of {pool}: {r.service_error}" for pool, r in pools.items() if r.service_error]
+    return {
+        **_envelope("node", name, problems),
+        "pools": [
+            _pool(pool, "announced" if r.announcing else "prepared", name if r.announcing else None, r.epoch, r.error)
+            for pool, r in sorted(pools.items())
+        ],
+        "gateways": [own],
+        "edges": [],
+    }
+
+
+def dump(status: Json) -> Json:
+    """Convert a status to the format of `bgplb fsm dump`. The history is empty, because it is stored only in etcd."""
+    fields = ("name", "state", "owner", "target", "standby", "epoch", "superseded", "since", "cause", "conditions")
+    machines = [
+        {
+            "type": "pool",
+            **{field: pool[field] for field in fields},
+            "plan": [],
+            "deadline": None,
+            "leader": "",
+            "evidence": (pool["last_move"] or {}).get("evidence", {}),
+            "edges": pool["edges"],
+            "history": [],
+        }
+        for pool in status["pools"]
+    ]
+    found = {key: status[key] for key in ("schema", "machine", "problems")}
+    return {**found, "revision": None, "age_ms": 0, "machines": machines}

@@ -1,0 +1,67 @@
+"""Checks that each tenant network on this node has its VRF and interface up and its egress routes installed.
+
+An attachment is the record of one such network that the node reports to the leader. No I/O.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from dataplane.model import KernelState, Link, Route
+from fsm.policy.view import route_id
+from fsm.records import Attachment
+from orchestrator.agents.node.egress_state import DEVICE, EgressState, attachments
+from orchestrator.config.egress import Egress, TenantNetwork
+
+
+def link_error(network: TenantNetwork, links: Mapping[str, Link]) -> str:
+    """Return an error message if a tenant network's VRF or interface is missing, down or misconfigured, else ""."""
+    for kind, name in (("VRF", network.vrf), ("interface", network.interface)):
+        if name not in links:
+            return f"{kind} {name} does not exist"
+        if not links[name].up:
+            return f"{kind} {name} is down"
+    if links[network.interface].master != network.vrf:
+        return f"interface {network.interface} is not in VRF {network.vrf}"
+    if (table := links[network.vrf].vrf_table) != network.table:
+        return f"VRF {network.vrf} uses table {table}, not {network.table}"
+    return ""
+
+
+def node_error(config: Egress, wanted: KernelState, actual: KernelState) -> str:
+    """Return an error message if nft rules, fabric routes or sysctls that all tenants need are missing, else "".
+
+    `wanted.nft` must be the agent's whole nftables table.
+    """
+    if actual.nft != wanted.nft:
+        return "the nftables rules are not installed"
+    if any(route.via for route in wanted.routes - actual.routes) or any(r.to for r in wanted.rules - actual.rules):
+        return f"no route to {config.segments} through {config.interface}"
+    wrong = (name for name, value in wanted.sysctls.items() if actual.sysctls.get(name, value) != value)
+    return next((f"sysctl {name} is not {wanted.sysctls[name]}" for name in wrong), "")
+
+
+def verified(
+    config: Egress, state: EgressState, wanted: KernelState, actual: KernelState, before: Iterable[Attachment]
+) -> tuple[Attachment, ...]:
+    """Return a status record for each tenant network on this node, with its egress route's ID and any error.
+
+    It is an error if, in the kernel state `actual`, the network's VRF or interface is unusable or one of its `wanted`
+    routes is missing. A route that could not be removed or replaced keeps its ID from `before`, the previous result, so
+    that the tenant's address stays reserved.
+    """
+    links = {link.name: link for link in actual.links}
+    missing: dict[int | str | None, list[Route]] = defaultdict(list)
+    for route in wanted.routes - actual.routes:
+        missing[route.table].append(route)
+        missing[route.device].append(route)
+    outdated = {route.table for route in actual.routes - wanted.routes if route.device == DEVICE}
+    previous = {(each.vpc, each.name): each.route or "" for each in before}
+    tokens = {(r.vpc, r.attachment): route_id(name, r) for name, r in sorted(state.tenants.items(), reverse=True)}
+    found = []
+    for network, attachment in zip(config.tenants, attachments(config), strict=True):
+        lacking = (f"no route {r.prefix} in table {r.table}" for r in missing[network.table] + missing[network.vrf])
+        error = link_error(network, links) or min(lacking, default="")
+        token = (previous if network.table in outdated else tokens).get((network.vpc, network.name), "")
+        found.append(replace(attachment, route=token, error=error))
+    return tuple(found)

@@ -1,0 +1,95 @@
+"""Forwards ports of pool addresses to services, and checks the services' health, on owner and standby gateways."""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from dataplane.conntrack.stale import delete_outdated
+from dataplane.host.sockets import Listener, default_source, listeners
+from dataplane.model import TABLE_MAIN, KernelState, Route
+from dataplane.nft.forwarding import forward_rules
+from dataplane.probe.responder import ProbeNamespace
+from fsm.records.forwarding import Forward, digest
+from orchestrator.agents.controller import Duty, Wanted
+from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.node.service_checks import ForwardCheck, ServiceChecks
+from orchestrator.config.node_agent import NodeAgentConfig
+
+_RESPONDER = ProbeNamespace().with_ipv6()
+
+
+class PortForwards(Duty):
+    """Installs the pools' port forwarding rules from the gateway's saved state, so they also work without etcd."""
+
+    def __init__(self, config: NodeAgentConfig, pools: PoolAnswers) -> None:
+        self._lan_address, self._pools, self._shell = config.lan.address, pools, pools.shell
+        self._services = ServiceChecks(self._shell.clock, _RESPONDER.name, self._publish)
+        self._checks: Mapping[str, ForwardCheck] = {}
+        self._wanted = Wanted()
+        self.active: tuple[Forward, ...] = ()
+        """The forwards of all pools, with an address of this gateway in place of an empty target."""
+        self._applied: tuple[Forward, ...] = ()
+
+    async def begin(self) -> None:
+        """Compute the rules before the first pass replaces the nftables table, so that a restart leaves no gap."""
+        await self._compute()
+        self._applied = self.active
+
+    async def prepare(self) -> None:
+        """Install changed port forwarding rules, and delete the conntrack entries of removed ones."""
+        await self._compute()
+        if self.active != self._applied:
+            await self._shell.reconciler.ensure_rules()
+            with self._shell.problems.contained("forwards"):
+                await asyncio.to_thread(delete_outdated, self._applied, self.active)
+                self._applied = self.active
+
+    def wanted(self) -> Wanted:
+        return self._wanted
+
+    async def act(self) -> None:
+        """Start and stop the health checks of forwarded ports, now that their rules and routes are installed."""
+        self._services.follow(self._checks)
+
+    def report(self) -> None:
+        for pool in self._checks:
+            self._publish(pool)
+
+    async def close(self) -> None:
+        await self._services.close()
+
+    def _publish(self, pool: str) -> None:
+        if isinstance(check := self._services.running(pool), ForwardCheck):
+            self._pools.reports.forwards_checked(pool, check.digest, *self._services.result(pool))
+
+    async def _compute(self) -> None:
+        state = self._pools.state
+        stated = node_state.forwards(state.pools) if state.base.tunnels else {}
+        local_udp = any(each.protocol == "udp" and not each.to for rules in stated.values() for each in rules)
+        bound = await asyncio.to_thread(listeners, ["udp"]) if local_udp else []
+        self._checks = {
+            pool: ForwardCheck(tuple(replace(x, to=x.to or self._local(x, bound)) for x in rules), digest(rules))
+            for pool, rules in sorted(stated.items())
+        }
+        active = tuple(each for check in self._checks.values() for each in check.forwards if each.to)
+        nft = self._wanted.kernel.nft if active == self.active else forward_rules(active)
+        self.active = active
+        self._wanted = Wanted(KernelState(routes=frozenset(self._check_routes()), nft=nft))
+
+    def _local(self, forward: Forward, bound: list[Listener]) -> str:
+        """Return the DNAT target address for a service on this gateway itself, or "" if it has no route for replies.
+
+        A UDP socket that is bound to all addresses replies from the default route's source address, and conntrack
+        recognises the reply only if the request went to that address.
+        """
+        tcp, lan = forward.protocol == "tcp", self._lan_address
+        source = default_source(forward.version, stable=tcp)
+        on_lan = (":" in lan) == (forward.version == 6) and (tcp or Listener("udp", lan, forward.to_port) in bound)
+        return lan if source and on_lan else source
+
+    def _check_routes(self) -> Iterator[Route]:
+        """Yield routes that give local UDP services the same source address for health checks as for clients."""
+        for version in {each.version for each in self.active if each.protocol == "udp"}:
+            if source := default_source(version):
+                yield Route(_RESPONDER.inside_address(version), TABLE_MAIN, _RESPONDER.host_device, source=source)

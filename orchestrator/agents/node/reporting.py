@@ -1,0 +1,129 @@
+"""Builds a gateway's reports to the leader: one on the host, and one for each pool."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+
+from birdctl.apply import Applied
+from dataplane.probe.lan import Reach
+from fsm.features import Needs, family_of
+from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition
+from fsm.service import worst
+from fsm.types import Feature, Probe
+from orchestrator.agents.node.service_checks import ServiceChecks
+from orchestrator.agents.runtime import MAX_FAULTS, RECONCILIATION, Shell
+
+NAMED_ON_LAN = 8
+"""Limit of reachable LAN addresses in a report. A few are enough to determine which gateway lost its LAN."""
+MISSED_ON_LAN = 64
+"""Limit of unreachable LAN addresses. It is higher, so that they overlap with another gateway's reachable ones."""
+
+
+def node_report(
+    shell: Shell,
+    lan_probe: Reach,
+    target_count: int,
+    configured_targets: Collection[str],
+    silent_edges: Iterable[str],
+    *,
+    leaving: bool,
+    handshakes_s: Mapping[str, float | None],
+) -> NodeReport:
+    """Build a gateway's report to the leader: readiness, LAN reachability, problems and forwarding faults.
+
+    `target_count` is the number of probed LAN addresses: the other gateways and the configured targets.
+    """
+    reached = lan_probe.reached()
+    checked = bool(shell.preconditions) and RECONCILIATION not in shell.problems
+    impairments = [(text, controller.feature) for controller in shell.duties for text in controller.lacking()]
+    return NodeReport(
+        instance=shell.instance,
+        ready=checked and all(each.ok for each in shell.preconditions),
+        preconditions=shell.preconditions,
+        # 0 until the targets had time to reply: an agent that has just started must not seem to have lost its LAN.
+        lan_targets=target_count if lan_probe.judged() else 0,
+        lan_reached=len(reached),
+        lan_answering=tuple(sorted(reached, key=lambda a: (a not in configured_targets, a))[:NAMED_ON_LAN]),
+        lan_missed=() if reached else tuple(sorted(configured_targets)[:MISSED_ON_LAN]),
+        lacking=tuple(text for text, _ in impairments),
+        leaving=leaving,
+        problems=shell.problems.told(),
+        faults=shell.faults()[:MAX_FAULTS],
+        lacking_features=dict(impairments),
+        sync=next(filter(None, (duty.sync_report() for duty in shell.duties)), None),
+        silent_edges=tuple(sorted(silent_edges)),
+        handshakes_ms={edge: int(at_s * 1000) for edge, at_s in handshakes_s.items() if at_s},
+    )
+
+
+class PoolReports:
+    """Reports to etcd, per pool, whether this gateway announces it, can route its replies and passes its health check.
+
+    `pools` is a live view of the desired pools.
+    """
+
+    def __init__(self, shell: Shell, pools: Mapping[str, NodePool], services: ServiceChecks) -> None:
+        self._shell, self._pools, self._services = shell, pools, services
+        self._reports: dict[str, NodePoolReport] = {}
+        self._families: frozenset[str] = frozenset()
+        self._forwards: dict[str, tuple[str, tuple[str, str]]] = {}
+
+    def is_stale(self, preconditions: Iterable[Precondition]) -> bool:
+        """Return whether the address families with working reply routing have changed since the last `publish`."""
+        return _families_with_return_path(preconditions) != self._families
+
+    def publish(
+        self,
+        pools: Mapping[str, NodePool],
+        applied: Applied | None,
+        error: str,
+        preconditions: Iterable[Precondition],
+        prepared_prefixes: Iterable[str],
+    ) -> None:
+        """Publish for each of `pools` whether BIRD announces it and its return path is installed.
+
+        `applied` is the result of reconfiguring BIRD, or None if that failed with `error`.
+        """
+        exported = {pool.pool for pool in applied.pools if pool.announced} if applied else set()
+        self._families = _families_with_return_path(preconditions)
+        prepared = frozenset(prepared_prefixes)
+        for name, pool in pools.items():
+            if name not in self._pools:
+                continue  # deleted, along with its report, while BIRD was being reconfigured
+            serves = pool.serves if applied else 0
+            return_path = prepared.issuperset(pool.prefixes) and family_of(pool.prefixes) in self._families
+            self._reports[name] = NodePoolReport(pool.epoch, name in exported, return_path, error, serves)
+            self.republish(name)
+
+    def republish(self, name: str) -> None:
+        """Publish the pool's last report, if it has one, with the current health check result."""
+        if (report := self._reports.get(name)) is None:
+            return
+        results = [self._services.result(name)] if self._pools[name].health_check is not None else []
+        if self._pools[name].forwards:
+            digest, result = self._forwards.get(name, ("", (Probe.UNKNOWN, "")))
+            report = replace(report, forwarded=digest)
+            results.append(result)
+        if results:
+            service, error = worst(*results)
+            report = replace(report, service=service, service_error=error)
+        self._shell.tell(report, "pool", name)
+
+    def forwards_checked(self, name: str, digest: str, result: str, error: str) -> None:
+        """Publish the health check result of a pool's forwarded ports. `digest` identifies the rules checked."""
+        if name in self._pools and self._forwards.get(name) != (digest, (result, error)):
+            self._shell.log("forwards checked", pool=name, result=str(result), error=error)
+            self._forwards[name] = digest, (result, error)
+            self.republish(name)
+
+    def delete(self, name: str) -> None:
+        """Delete the report of a removed pool."""
+        self._reports.pop(name, None)
+        self._forwards.pop(name, None)
+        self._shell.tell(None, "pool", name)
+
+
+def _families_with_return_path(preconditions: Iterable[Precondition]) -> frozenset[str]:
+    """Return the address families whose reply routes and rules are installed; "" stands for dual-stack."""
+    needed = [p for p in preconditions if p.name in ("answer-routes", "answer-rules", "nft")]
+    families = ("", Feature.IPV4, Feature.IPV6) if needed else ()
+    return frozenset(f for f in families if all(p.ok or not Needs(f).includes(p.feature) for p in needed))

@@ -1,0 +1,108 @@
+"""Runs each pool's service health check on a gateway, whether it is the pool's owner or a standby."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from zlib import crc32
+
+from dataplane.probe.forwards import ForwardProbe
+from dataplane.probe.service import attempt
+from fsm.ports import Clock
+from fsm.records import HealthCheck
+from fsm.records.forwarding import Forward
+from fsm.types import Probe
+
+IN_A_ROW = 3
+"""Equal results that make a check passing or failing; in between it is doubtful.
+
+Gateways check at different moments. With three, a service that dies or recovers everywhere is doubtful on every
+gateway before any of them reports the new state, so that a failing owner never meets a passing standby.
+"""
+REMEMBERED = 30
+"""A check that broke down twice within this many attempts stays doubtful: a flaky backend is flaky everywhere."""
+TIMEOUT_SHARE = 0.75
+"""The timeout of one attempt, as a fraction of the check interval."""
+MOST_AT_ONCE = 256
+"""Concurrency limit, so that hanging checks cannot use up the agent's file descriptors."""
+
+
+@dataclass(frozen=True, slots=True)
+class ForwardCheck:
+    """A health check of all of a pool's forwarded ports, which fails if any of them fails.
+
+    `digest` tells the leader which version of the forwarding rules was checked.
+    """
+
+    forwards: tuple[Forward, ...]
+    digest: str
+    interval_s: int = 2
+
+
+Check = HealthCheck | ForwardCheck
+
+
+class ServiceChecks:
+    """Runs each pool's health check in its own task, and calls `on_change(pool)` when the result changes."""
+
+    def __init__(self, clock: Clock, namespace: str | None, on_change: Callable[[str], None]) -> None:
+        self._clock, self._namespace, self._on_change = clock, namespace, on_change
+        self._running: dict[str, tuple[Check, asyncio.Task[None]]] = {}
+        self._results: dict[str, tuple[str, str]] = {}
+        self._slots = asyncio.Semaphore(MOST_AT_ONCE)
+
+    def follow(self, checks: Mapping[str, Check]) -> None:
+        """Start and stop health checks to match `checks`, keyed by pool. Unchanged checks keep their results."""
+        for pool, (check, task) in list(self._running.items()):
+            if checks.get(pool) != check:
+                task.cancel()
+                del self._running[pool]
+                if self._results.pop(pool, None) and pool in checks:
+                    self._on_change(pool)
+        for pool in checks.keys() - self._running.keys():
+            task = asyncio.create_task(self._run(pool, checks[pool]), name=f"health check of {pool}")
+            self._running[pool] = checks[pool], task
+
+    def running(self, pool: str) -> Check | None:
+        """Return the health check that is currently running for `pool`, or None."""
+        return self._running[pool][0] if pool in self._running else None
+
+    def result(self, pool: str) -> tuple[str, str]:
+        """Return the state of the pool's health check, and the error message that led to that state, if any."""
+        return self._results.get(pool, (Probe.UNKNOWN, ""))
+
+    async def close(self) -> None:
+        """Stop all checks."""
+        tasks = [task for _, task in self._running.values()]
+        self.follow({})
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _run(self, pool: str, check: Check) -> None:
+        forwards = check.forwards if isinstance(check, ForwardCheck) else ()
+        probes = [ForwardProbe(each, self._namespace, self._slots) for each in forwards]
+        timeout_s = TIMEOUT_SHARE * check.interval_s
+        errors: deque[str] = deque(maxlen=REMEMBERED)
+        due_s = self._clock.now() + crc32(pool.encode()) / 2**32 * check.interval_s  # spreads many pools out
+        while True:
+            await self._clock.sleep(max(due_s - self._clock.now(), 0.0))
+            if isinstance(check, ForwardCheck):
+                due_s = self._clock.now() + check.interval_s
+                failures = await asyncio.gather(*(probe.attempt(timeout_s) for probe in probes))
+                errors.append(next(filter(None, failures), ""))
+            else:
+                async with self._slots:
+                    due_s = self._clock.now() + check.interval_s
+                    errors.append(await attempt(check, self._namespace, timeout_s))
+            if (state := _state(list(errors))) != self.result(pool)[0]:
+                self._results[pool] = state, "" if state is Probe.PASSING else next(filter(None, reversed(errors)))
+                self._on_change(pool)
+
+
+def _state(errors: Sequence[str]) -> Probe:
+    if len(errors) < IN_A_ROW:
+        return Probe.UNKNOWN
+    if all(errors[-IN_A_ROW:]):
+        return Probe.FAILING
+    breakdowns = sum(failed for failed, _ in groupby(errors, bool))
+    return Probe.DOUBTFUL if any(errors[-IN_A_ROW:]) or breakdowns > 1 else Probe.PASSING

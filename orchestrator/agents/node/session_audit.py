@@ -1,0 +1,214 @@
+"""Finds connections that SNAT to a pool's floating session address cannot preserve across a failover.
+
+Backends that do not reply to the session address are exempted from that SNAT, so that they keep working.
+
+bgplb does not know a service's backends, so it takes them from the conntrack table. It tests one with a TCP connect to
+its port; a refusal proves the path as well, which covers UDP backends.
+"""
+
+import asyncio
+import errno
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import lru_cache
+from ipaddress import ip_address, ip_network
+from itertools import islice
+
+from dataplane.conntrack import query
+from dataplane.conntrack.wire import ASSURED, SEEN_REPLY, TCP, UDP, Connection
+from dataplane.model import TABLE_MAIN
+from dataplane.nft.sessions import Kept
+from dataplane.probe.service import path_error
+from dataplane.rtnetlink.netlink import Netlink
+from fsm.ports import Clock
+from fsm.records import PathFault
+from orchestrator.agents.node.state import LEADS_SOMEWHERE
+
+SAMPLE = 4000
+"""Conntrack entries read per pass, so that a large table or a SYN flood costs bounded time."""
+MAX_PROBES, MAX_EXEMPT = 64, 1024
+PROBE_S, RETEST_S = 0.4, 10.0
+RETEST_UNANSWERED_S = 2.0
+"""Retest interval of a backend that is not exempt. The fallback must precede a client's SYN retry at 7 s."""
+NEIGHBOUR_TIMEOUT_S = 3.5
+"""The kernel gives up on ARP after three seconds."""
+ACTIVE_S = 180.0
+"""Longer-idle connections are not reported: the entry of a vanished client stays for days."""
+
+_Path = tuple[str, str]
+"""(session address, backend address)"""
+
+
+class SessionAudit:
+    """Inspects conntrack entries and probes backends to find connections that would not survive a pool move.
+
+    `mask` selects the conntrack mark bits of connections from an edge. The methods' `held` argument maps each floating
+    SNAT address on this gateway to the time at which it was added.
+    """
+
+    def __init__(self, netlink: Netlink, clock: Clock, mask: int, namespace: str | None = None) -> None:
+        self._netlink, self._clock, self._mask, self._namespace = netlink, clock, mask, namespace
+        self.exempt: dict[_Path, int] = {}
+        """Backends that answer this gateway's own address but not the session address, with the port tested."""
+        self._tested_s: dict[_Path, float] = {}
+        self._addresses: set[str] = set()
+        self._surveyed: Mapping[str, float] = {}
+        self._unprotected: set[str] = set()
+        self._unreachable: set[str] = set()
+
+    async def follow(self, addresses: set[str]) -> None:
+        """Record the configured floating SNAT addresses, and delete the conntrack entries that use a removed one.
+
+        Those connections would never get a reply.
+        """
+        if removed := self._addresses - addresses:
+            self.exempt = {path: port for path, port in self.exempt.items() if path[0] in addresses}
+            await self._delete(lambda flow: _text(flow.answered) in removed)
+        self._addresses = addresses
+
+    async def test_unanswered(self, held: Mapping[str, float]) -> None:
+        """Probe backends that leave connections unanswered, and exempt from SNAT those that ignore the SNAT address.
+
+        Unanswered conntrack entries of exempt backends are deleted, so that a client's retry gets a new NAT mapping.
+        """
+        sample = await self._sample(query.SOURCE_NAT, query.SOURCE_NAT | SEEN_REPLY)
+        if stuck := [flow for flow in sample if _path(flow) in self.exempt]:
+            await asyncio.to_thread(query.delete, stuck, self._namespace)
+        now = self._clock.now()
+        self._tested_s = {path: at_s for path, at_s in self._tested_s.items() if now - at_s < RETEST_S}
+        ports = _ports(sample) | self.exempt
+        recent = {p for p, at_s in self._tested_s.items() if p in self.exempt or now - at_s < RETEST_UNANSWERED_S}
+        due = [path for path in ports if path[0] in held and path not in recent]
+        due = sorted(due, key=lambda path: self._tested_s.get(path, 0.0))[:MAX_PROBES]
+        self._tested_s |= dict.fromkeys(due, now)
+        await asyncio.gather(*(self._test(path, ports[path]) for path in due))
+
+    async def _test(self, path: _Path, port: int) -> None:
+        address, backend = path
+        # The session address is tried twice: one lost packet, or a backend that is just starting, proves nothing.
+        for source, should_fail in ((address, True), (None, False), (address, True)):
+            error = await self._connect(backend, port, source)
+            if error == errno.EADDRNOTAVAIL:
+                return  # the pool has moved meanwhile
+            if bool(error) != should_fail:
+                if should_fail or await self._connect(backend, port):
+                    self.exempt.pop(path, None)
+                return
+        if len(self.exempt) < MAX_EXEMPT:
+            self.exempt[path] = port
+
+    async def survey(self, pools: Collection[Kept], held: Mapping[str, float]) -> None:
+        """Sample established conntrack entries, and record for `faults` which would break if their pool moved.
+
+        Also delete the UDP entries whose backend cannot be reached after this gateway has taken over their pool.
+        """
+        addresses = {each.address for each in pools}
+        flows = query.active(await self._sample(ASSURED, ASSURED), ACTIVE_S, self._namespace)
+        self._unprotected = await asyncio.to_thread(self._without_snat, flows, pools, held)
+        backends = {path: port for path, port in _ports(flows).items() if path[0] in addresses}
+        unrouted = await self._unrouted(backends)
+        errors = await self._probe({path: backends[path] for path in unrouted if path[0] not in held}, 3 * PROBE_S)
+        self._unreachable = {backend for (_, backend), error in errors.items() if error}
+
+        # A UDP flow never ends while its client sends. Without a replica it would have got a new backend in the move.
+        taken = {address for address, _ in held.items() - self._surveyed.items()}
+        self._surveyed = held
+        udp = _ports(flow for flow in flows if flow.protocol == UDP)
+        errors = await self._probe({path: udp[path] for path in udp if path[0] in taken}, NEIGHBOUR_TIMEOUT_S)
+        dead = {path for path, error in errors.items() if error == errno.EHOSTUNREACH or (error and path in unrouted)}
+        if dead := dead | {path for path in udp if path in self.exempt and path[0] in held}:
+            await self._delete(lambda flow: flow.protocol == UDP and _path(flow) in dead)
+
+    def faults(self, held: Collection[str]) -> Iterator[PathFault]:
+        """Yield warnings about connections that work now but would break if their pool moved to another gateway."""
+        if exempt := {backend for address, backend in self.exempt if address in held}:
+            yield warning(
+                "session-address-refused",
+                f"connections to backend {_some(exempt)} will not survive a move: it does not answer the session "
+                "address, so they do not use it",
+                "on the backend's node set net.ipv4.conf.all.rp_filter=2, and allow and route the session address",
+            )
+        if held and self._unprotected:
+            yield warning(
+                "connections-unprotected",
+                f"some open connections to {_some(self._unprotected)} will not survive a move: they do not use the "
+                "session address",
+                "let connections from before the address was in use end; put a server that listens on the pool "
+                "address itself behind DNAT to the gateway's LAN address",
+            )
+        if self._unreachable:
+            yield warning(
+                "backend-unreachable",
+                f"connections to backend {_some(self._unreachable)} will not survive a move to this gateway: it has "
+                "no route to the backend",
+                "add a route to the backend on every gateway",
+            )
+
+    def _without_snat(self, flows: list[Connection], pools: Iterable[Kept], held: Mapping[str, float]) -> set[str]:
+        """Return the pool addresses with TCP connections that are not translated to the pool's floating SNAT address.
+
+        Connections to backends that are exempt from SNAT do not count.
+        """
+        packed = {ip_address(address).packed for address in held}
+        plain = [f for f in flows if f.protocol == TCP and f.mark & self._mask and f.answered not in packed]
+        found = set()
+        for pool in (pool for pool in pools if pool.address in held):
+            network = ip_network(pool.prefix)
+            # An entry without a packet since the takeover is left over from an earlier term as owner.
+            live = query.active(plain, self._clock.now() - held[pool.address], self._namespace)
+            for target, backend in {(flow.target, flow.answering) for flow in live}:
+                if ip_address(target) in network and (pool.address, _text(backend)) not in self.exempt:
+                    found.add(_text(target))
+        return found
+
+    async def _unrouted(self, paths: Collection[_Path]) -> set[_Path]:
+        """Return the (SNAT address, backend) pairs whose backend has no specific route in the main table."""
+        routes = await self._netlink.routes(TABLE_MAIN) if paths else ()
+        networks = {ip_network(route.prefix) for route in routes if route.kind == "unicast"}
+        lengths = {(net.version, net.prefixlen) for net in networks if net.prefixlen >= LEADS_SOMEWHERE}
+
+        def routed(backend: str) -> bool:
+            host = ip_network(backend)
+            return any(host.supernet(new_prefix=n) in networks for version, n in lengths if version == host.version)
+
+        return {path for path in paths if not routed(path[1])}
+
+    async def _delete(self, matches: Callable[[Connection], bool]) -> None:
+        translated = query.entries(query.SOURCE_NAT, query.SOURCE_NAT, self._namespace)
+        await asyncio.to_thread(query.delete, filter(matches, translated), self._namespace)
+
+    async def _sample(self, status: int, mask: int) -> list[Connection]:
+        return await asyncio.to_thread(lambda: list(islice(query.entries(status, mask, self._namespace), SAMPLE)))
+
+    async def _probe(self, ports: Mapping[_Path, int], timeout_s: float) -> dict[_Path, int]:
+        paths = sorted(ports)[:MAX_PROBES]
+        errors = await asyncio.gather(*(self._connect(path[1], ports[path], None, timeout_s) for path in paths))
+        return dict(zip(paths, errors, strict=True))
+
+    async def _connect(self, backend: str, port: int, source: str | None = None, timeout_s: float = PROBE_S) -> int:
+        return await path_error(backend, port, source, self._namespace, timeout_s)
+
+
+def warning(kind: str, detail: str, fix: str) -> PathFault:
+    """Build a forwarding fault that only degrades the reported status, because clients are still served."""
+    return PathFault(kind, detail, certain=False, fix=fix)
+
+
+@lru_cache(maxsize=SAMPLE)
+def _text(address: bytes) -> str:
+    return str(ip_address(address))
+
+
+def _path(flow: Connection) -> _Path:
+    return _text(flow.answered), _text(flow.answering)
+
+
+def _ports(flows: Iterable[Connection]) -> dict[_Path, int]:
+    """Map each (SNAT address, backend address) pair in `flows` to one backend port that can be probed.
+
+    Flows without DNAT are skipped: the client chose their destination, so it is not a backend.
+    """
+    return {_path(flow): int.from_bytes(flow.answering_port) for flow in flows if flow.answering != flow.target}
+
+
+def _some(addresses: Collection[str]) -> str:
+    return ", ".join(sorted(addresses)[:3]) + (" and others" if len(addresses) > 3 else "")

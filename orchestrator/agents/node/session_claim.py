@@ -1,0 +1,87 @@
+"""Decides whether this gateway may configure a pool's session addresses (floating SNAT addresses on the LAN).
+
+The edge sends notices that say whether it routes the pool to this gateway. While they arrive they decide, because the
+addresses belong where the traffic goes. Otherwise the last notice or the leader's assignment decides, whichever has the
+higher epoch (ownership version number). Either may be out of date, so a gateway gives up the addresses (is fenced) when
+it has lost all edges or sees another host announce one.
+
+No I/O; times are seconds on one clock.
+"""
+
+from dataclasses import dataclass
+from math import inf
+
+NOTICE_VALID_S = 1.0
+HOLD_DOWN_S = 2.5
+"""How long a fence lasts without new confirmation: time for two of another holder's periodic announcements."""
+CROSSING_S = 0.5
+"""This soon after a handover, an announcement is the previous holder's last one and no sign of a takeover."""
+
+
+@dataclass(slots=True)
+class Claim:
+    """Decides from the leader's and the edge's messages whether this gateway holds a pool's floating SNAT addresses.
+
+    An epoch (ownership version number) of -1 means that nothing has arrived from that sender since the agent started.
+    """
+
+    assigned: bool = False
+    """By the leader. Until it has spoken: whether the addresses were on the interface when the agent started."""
+    assigned_epoch: int = -1
+    routed: bool = False
+    """By the edge."""
+    routed_epoch: int = -1
+    notice_s: float = -inf
+    granted_s: float = -inf
+    """When either source last changed in this gateway's favour."""
+    fenced_s: float = -inf
+
+    def assign(self, epoch: int, owner: bool, now: float) -> None:
+        """Record whether the leader has made this gateway the pool's owner in ownership version `epoch`."""
+        if owner and not self.assigned and self.assigned_epoch >= 0:
+            self.granted_s = now
+        elif owner and not self.assigned and not self._notified(now):
+            self.fenced_s = now  # after a boot: the edge may have moved the pool with no leader to record it
+        self.assigned, self.assigned_epoch = owner, epoch
+
+    def adopt(self) -> None:
+        """Record that the previous agent process left the pool's floating SNAT addresses on the LAN interface."""
+        self.assigned |= self.assigned_epoch < 0
+        self.fenced_s = -inf
+
+    def notice(self, epoch: int, owner: bool, now: float) -> None:
+        """Record the edge's message on whether it routes the pool to this gateway.
+
+        The message is ignored if one with a higher `epoch` (ownership version) arrived within NOTICE_VALID_S.
+        """
+        if epoch < self.routed_epoch and self._notified(now):
+            return
+        if owner and not self.routed:
+            self.granted_s = now
+        self.routed, self.routed_epoch, self.notice_s = owner, epoch, now
+
+    def contest(self, now: float) -> None:
+        """Give up the pool's floating SNAT addresses for now, because another LAN host announced one of them.
+
+        Announcements within CROSSING_S of gaining the pool are ignored, since they come from the previous owner.
+        """
+        if now - self.granted_s > CROSSING_S:
+            self.fenced_s = now
+
+    def isolate(self, now: float) -> None:
+        """Give up the pool's floating SNAT addresses for now, because no tunnel of this gateway receives traffic.
+
+        Silent tunnels are detected with a delay, so this does nothing if a message has recently arrived from the edge.
+        """
+        if not self._notified(now):
+            self.fenced_s = now
+
+    def holds(self, now: float) -> bool:
+        """Return whether the pool's floating SNAT addresses should be configured on this gateway at time `now`."""
+        if self.fenced_s >= max(self.notice_s, self.granted_s, now - HOLD_DOWN_S):
+            return False
+        by_edge = self._notified(now) or self.routed_epoch >= max(self.assigned_epoch, 0)
+        return self.routed if by_edge else self.assigned
+
+    def _notified(self, now: float) -> bool:
+        return now - self.notice_s < NOTICE_VALID_S

@@ -1,0 +1,308 @@
+"""The node agent's persisted state, and the kernel and BIRD configuration derived from it. No I/O."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, collapse_addresses, ip_address, ip_network
+
+from birdctl.commands import network
+from birdctl.render import Announcements, Bfd, BgpSession, Fabric, GatewayConfig, PoolAnnouncement
+from dataplane.host.sysctl import IPV6_FORWARDING, IPVS_REROUTE
+from dataplane.model import LAST_RULES, TABLE_MAIN, Address, KernelState, Link, Route, Rule, canonical
+from dataplane.nft import rules as nft_rules
+from dataplane.nft.foreign import Ours
+from dataplane.probe.responder import ProbeNamespace
+from fsm.records import AgentBase, HealthCheck, NodePool, Tunnel
+from fsm.records.forwarding import Forward
+from orchestrator.agents.node.self_fencing import LEAST_TTL_MS
+from orchestrator.config.egress import Egress
+from orchestrator.config.node_agent import NodeAgentConfig
+
+MARK_RULE, SOURCE_RULE = 10077, 10078
+"""Priorities of the return path rules: first by connection mark, which identifies the edge, then by source address."""
+
+
+LEADS_SOMEWHERE = 8
+"""Minimum prefix length of a route to a service. Shorter routes, such as the default, lead to the internet."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """The last tunnel config and pools received, persisted so that the agent can start while the store is down.
+
+    Announcements are not restored from it: after a boot, nothing is announced until the store says so.
+    """
+
+    base: AgentBase = field(default_factory=AgentBase)
+    pools: Mapping[str, NodePool] = field(default_factory=dict)
+    endpoints: Mapping[str, str] = field(default_factory=dict)
+    """The endpoint last configured for each edge. It is rewritten only on a change, to preserve roaming through NAT."""
+    schema: int = 1
+
+
+def device_name(config: NodeAgentConfig, tunnel: Tunnel) -> str:
+    """The tunnel's interface on the gateway."""
+    return f"{config.wireguard.interface_prefix}e{tunnel.edge_index}"
+
+
+def answers_table(config: NodeAgentConfig, tunnel: Tunnel) -> int:
+    """Return the number of the routing table for replies whose default route leads into `tunnel`."""
+    return config.tables.first + tunnel.edge_index
+
+
+def with_room(config: NodeAgentConfig, base: AgentBase) -> tuple[AgentBase, str]:
+    """Return `base` without the tunnels for which `marks.mask` has no fwmark left, and an error message or ""."""
+    fit = tuple(tunnel for tunnel in base.tunnels if config.marks.has_room_for(tunnel.edge_index))
+    left_out = sorted(tunnel.name for tunnel in base.tunnels if tunnel not in fit)
+    if not left_out:
+        return base, ""
+    text = f"marks.mask {config.marks.mask:#x} has no value left for {', '.join(left_out)}: give it more bits"
+    return replace(base, tunnels=fit), text
+
+
+def tables(config: NodeAgentConfig, base: AgentBase) -> list[int]:
+    """The routing tables that the reconciler manages on a gateway."""
+    return [TABLE_MAIN, *(answers_table(config, tunnel) for tunnel in base.tunnels), config.tables.of_gateway[-1]]
+
+
+def endpoint(tunnel: Tunnel) -> str:
+    """Return the edge's WireGuard endpoint for this tunnel as `host:port`."""
+    host = f"[{tunnel.endpoint}]" if ":" in tunnel.endpoint else tunnel.endpoint
+    return f"{host}:{tunnel.port}"
+
+
+def prefixes(pools: Mapping[str, NodePool]) -> tuple[str, ...]:
+    """Return the prefixes of all `pools`, sorted and without duplicates."""
+    return tuple(sorted({prefix for pool in pools.values() for prefix in pool.prefixes}))
+
+
+def health_checks(pools: Mapping[str, NodePool]) -> dict[str, HealthCheck]:
+    """Return the service health check of each pool that defines one, keyed by pool name."""
+    return {name: pool.health_check for name, pool in pools.items() if pool.health_check is not None}
+
+
+def forwards(pools: Mapping[str, NodePool]) -> dict[str, tuple[Forward, ...]]:
+    """Return the port forwards of each pool that has any, keyed by pool name."""
+    return {name: pool.forwards for name, pool in pools.items() if pool.forwards}
+
+
+def session_addresses(pools: Mapping[str, NodePool]) -> dict[str, tuple[str, ...]]:
+    """Return the session addresses (floating SNAT addresses) of each pool that has any, keyed by pool name."""
+    return {name: pool.session_addresses for name, pool in pools.items() if pool.session_addresses}
+
+
+def without_ipv6(state: KernelState) -> KernelState:
+    """Return `state` without its IPv6 routes and rules."""
+    routes = frozenset(route for route in state.routes if ":" not in route.prefix)
+    return replace(state, routes=routes, rules=frozenset(rule for rule in state.rules if rule.family != "ipv6"))
+
+
+def speaks_ipv6(base: AgentBase) -> bool:
+    """Return whether this gateway's tunnels have IPv6 addresses. Either all of them do or none does."""
+    return any(tunnel.gateway_ipv6 for tunnel in base.tunnels)
+
+
+def everywhere(tunnel: Tunnel) -> frozenset[str]:
+    """The AllowedIPs of the edge's peer: all addresses, since clients can be anywhere."""
+    return frozenset({"0.0.0.0/0", "::/0"} if tunnel.gateway_ipv6 else {"0.0.0.0/0"})
+
+
+def responder_for(base: AgentBase, responder: ProbeNamespace) -> ProbeNamespace:
+    """Return the network namespace that answers the edges' probes, with IPv6 enabled if the tunnels use it."""
+    return responder.with_ipv6() if speaks_ipv6(base) else responder
+
+
+def first_heard(base: AgentBase, silent: Collection[str]) -> tuple[Tunnel, ...]:
+    """Return the tunnel for replies without a connection mark, as a tuple that is empty if there is no tunnel.
+
+    It is the first tunnel whose edge is not in `silent` (edges from which nothing arrives), or else the first of all.
+    """
+    return tuple(tunnel for tunnel in base.tunnels if tunnel.name not in silent)[:1] or base.tunnels[:1]
+
+
+def withdraws(config: NodeAgentConfig, base: AgentBase) -> bool:
+    """Return whether the gateway withdraws its BGP routes when it loses etcd.
+
+    That requires `onStoreLoss: withdraw` and a lease TTL of at least LEAST_TTL_MS.
+    """
+    return base.on_store_loss == "withdraw" and config.lease.ttl_ms >= LEAST_TTL_MS
+
+
+def ends(config: NodeAgentConfig, base: AgentBase) -> frozenset[Address]:
+    """The gateway's IPv4 tunnel addresses, which its BGP sessions use."""
+    return frozenset(Address(device_name(config, t), f"{t.gateway_ipv4}/31") for t in base.tunnels)
+
+
+def lent(config: NodeAgentConfig, base: AgentBase) -> frozenset[Address]:
+    """Return the tunnel addresses that must expire if the gateway loses etcd; none with `onStoreLoss: hold`."""
+    return ends(config, base) if withdraws(config, base) else frozenset()
+
+
+def lasting_address(tunnel: Tunnel) -> str:
+    """Return a permanent second address for a tunnel interface whose main address expires when etcd is lost.
+
+    Without it, the interface would lose its routes along with its last address. These addresses count down from the end
+    of the gateway's /24; its at most 64 tunnel subnets count up from the start.
+    """
+    first = int(IPv4Address(tunnel.gateway_ipv4)) - 1 - 2 * tunnel.edge_index
+    return str(IPv4Address(first + 254 - tunnel.edge_index))
+
+
+def kernel_state(
+    config: NodeAgentConfig, state: NodeState, responder: ProbeNamespace, ipvs: bool, silent: Collection[str] = ()
+) -> KernelState:
+    """Compute the links, addresses, rules, routes and sysctls of a gateway, owner or standby alike.
+
+    `ipvs` says whether the kernel has IPVS. `silent` names the edges whose tunnels receive nothing.
+    """
+    base = state.base
+    responder = responder_for(base, responder)
+    links, addresses = {responder.host_link}, set(responder.host_addresses)
+    routes, rules = set(), set()
+    sysctls = {"net.ipv4.ip_forward": "1"}
+    checked = any(pool.health_check or pool.forwards for pool in state.pools.values())
+    if base.tunnels:
+        # With src_valid_mark, a strict filter would look for the responder in the table of the reply's mark.
+        sysctls[f"net.ipv4.conf.{responder.host_device}.rp_filter"] = "2"
+    if ipvs and base.tunnels:
+        sysctls[IPVS_REROUTE] = "1"  # otherwise replies are routed by the pod's address and miss the source rule
+    for tunnel in base.tunnels:
+        device, table = device_name(config, tunnel), answers_table(config, tunnel)
+        mark = config.marks.value(tunnel.edge_index)
+        links.add(Link(device, "wireguard", base.mtu, f"bgplb:{tunnel.name}"))
+        permanent = f"{lasting_address(tunnel)}/32" if withdraws(config, base) else f"{tunnel.gateway_ipv4}/31"
+        addresses.add(Address(device, permanent))
+        routes.add(Route("0.0.0.0/0", table, device, mtu_lock=base.mtu))
+        # Explicit, because the kernel recreates a flushed connected route only when the address is added again.
+        routes.add(Route(f"{tunnel.edge_ipv4}/32", TABLE_MAIN, device))
+        rules.add(Rule("ipv4", MARK_RULE, table, fwmark=mark, fwmask=config.marks.mask))
+        if tunnel.gateway_ipv6:
+            addresses.add(Address(device, f"{tunnel.gateway_ipv6}/127"))
+            routes.add(Route("::/0", table, device, mtu_lock=base.mtu))
+            routes.add(Route(f"{tunnel.edge_ipv6}/128", TABLE_MAIN, device))
+            rules.add(Rule("ipv6", MARK_RULE, table, fwmark=mark, fwmask=config.marks.mask))
+            sysctls[IPV6_FORWARDING] = "1"
+        # Loose mode: the main table does not route clients through this tunnel (RFC 3704 section 2.4).
+        sysctls[f"net.ipv4.conf.{device}.rp_filter"] = "2"
+    for tunnel in first_heard(base, silent):
+        # The kernel scans the rules linearly for every packet, so use as few as possible.
+        for prefix in _aggregate(prefixes(state.pools)):
+            rules.add(Rule(canonical(prefix)[1], SOURCE_RULE, answers_table(config, tunnel), source=prefix))
+        # Replies to a health check from a service on this host have the pool's address as their source, too.
+        for inside in responder.inside if checked else ():
+            address = str(ip_network(inside.partition("/")[0]))
+            routes.add(Route(address, answers_table(config, tunnel), responder.host_device))
+    guard = _loop_guard(config, state, (responder.host_device,) if checked else ())
+    return KernelState(
+        frozenset(links),
+        frozenset(addresses),
+        frozenset(routes) | guard.routes,
+        frozenset(rules) | guard.rules,
+        sysctls,
+    )
+
+
+def _loop_guard(config: NodeAgentConfig, state: NodeState, others: tuple[str, ...]) -> KernelState:
+    """Routes and rules that reject pool traffic which no service on this gateway handles.
+
+    No DNAT rule matches such a packet, so it would follow the default route to the edge and loop through the tunnel
+    until its TTL expires. Traffic from a tunnel may still use other programs' ip rules and any specific route; the rest
+    gets ICMP unreachable. Locally generated traffic is exempt, because it is routed before DNAT.
+
+    Traffic from the interfaces in `others` is rejected in the same way: a standby's health check must not reach the
+    owner through the edge.
+    """
+    table, rules = config.tables.of_gateway[-1], set()
+    for tunnel in state.base.tunnels:
+        for device in (device_name(config, tunnel), *others):
+            for family in ("ipv4", "ipv6") if tunnel.gateway_ipv6 else ("ipv4",):
+                rules.add(Rule(family, LAST_RULES[0], TABLE_MAIN, came_in=device, shortest=LEADS_SOMEWHERE))
+                rules.add(Rule(family, LAST_RULES[1], table, came_in=device))
+    routes = {Route(prefix, table, kind="unreachable") for prefix in _aggregate(prefixes(state.pools))}
+    return KernelState(routes=frozenset(routes), rules=frozenset(rules))
+
+
+def _aggregate(prefixes: Iterable[str]) -> Iterator[str]:
+    """Aggregate the prefixes into the shortest equivalent list."""
+    networks = [ip_network(prefix) for prefix in prefixes]
+    yield from map(str, collapse_addresses(n for n in networks if isinstance(n, IPv4Network)))
+    yield from map(str, collapse_addresses(n for n in networks if isinstance(n, IPv6Network)))
+
+
+def nft_table(config: NodeAgentConfig, base: AgentBase, responder: ProbeNamespace) -> str | None:
+    """Render the gateway's nft table: connection marks, probe DNAT and MSS clamping. None without a tunnel."""
+    if not base.tunnels:
+        return None
+    tunnels = tuple(
+        nft_rules.MarkedTunnel(device_name(config, tunnel), config.marks.value(tunnel.edge_index))
+        for tunnel in base.tunnels
+    )
+    responder = responder_for(base, responder)
+    probe = {tunnel.probe_ipv4: responder.inside_address(4) for tunnel in base.tunnels}
+    probe |= {tunnel.probe_ipv6: responder.inside_address(6) for tunnel in base.tunnels if tunnel.probe_ipv6}
+    return nft_rules.GatewayRules(tunnels, config.marks.mask, base.mtu, probe).ruleset()
+
+
+def ours(config: NodeAgentConfig, base: AgentBase) -> Ours:
+    """Return this gateway's fwmarks, mark mask and tunnel interfaces, for finding other programs' conflicting rules."""
+    return Ours(
+        frozenset(config.marks.value(tunnel.edge_index) for tunnel in base.tunnels),
+        config.marks.mask,
+        frozenset(device_name(config, tunnel) for tunnel in base.tunnels),
+    )
+
+
+def bird_config(config: NodeAgentConfig, base: AgentBase) -> GatewayConfig | None:
+    """Build the gateway's BIRD configuration; None without a tunnel."""
+    if not base.tunnels:
+        return None
+    first = base.tunnels[0]
+    # Always the tunnel address for edge 0, even if that edge is absent: changing the router id resets all sessions.
+    router_id = IPv4Address(int(IPv4Address(first.gateway_ipv4)) - 2 * first.edge_index)
+    probes = {f"{tunnel.probe_ipv4}/32" for tunnel in base.tunnels}
+    probes |= {f"{tunnel.probe_ipv6}/128" for tunnel in base.tunnels if tunnel.probe_ipv6}
+    sessions = tuple(
+        BgpSession(
+            name=tunnel.name,
+            interface=device_name(config, tunnel),
+            local=ip_address(tunnel.gateway_ipv4),
+            neighbor=ip_address(tunnel.edge_ipv4),
+            far_asn=tunnel.edge_asn,
+        )
+        for tunnel in base.tunnels
+    )
+    return GatewayConfig(
+        router_id=router_id,
+        asn=first.gateway_asn,
+        sessions=sessions,
+        probe_prefixes=tuple(network(text) for text in sorted(probes)),
+        announce_file=config.bird.announce_file,
+        hold_time_s=base.hold_time_s,
+        bfd=Bfd(base.bfd_interval_ms, base.bfd_multiplier),
+        local_include=config.bird.local_include,
+        fabric=_fabric(config.egress) if config.egress is not None else None,
+    )
+
+
+def _fabric(egress: Egress) -> Fabric | None:
+    """The BGP session with the fabric router, if one is configured."""
+    if egress.address is None:
+        return None
+    local, router = ip_address(egress.address), ip_address(egress.router)
+    return Fabric(egress.interface, local, router, egress.router_asn, network(egress.locator))
+
+
+def announcements(pools: Mapping[str, NodePool], cut_off: bool = False) -> Announcements:
+    """Build the desired BGP announcements. A gateway that is `cut_off` from all edges attracts no egress traffic."""
+    return Announcements(
+        tuple(
+            PoolAnnouncement(
+                name,
+                tuple(network(prefix) for prefix in pool.prefixes),
+                pool.announce,
+                network(pool.locator) if pool.locator else None,
+                0 if cut_off else pool.turn,
+                0 if cut_off else pool.serves,
+            )
+            for name, pool in sorted(pools.items())
+        )
+    )

@@ -1,0 +1,65 @@
+"""The controller that periodically reports firewall rules and routes that block pool traffic on this host."""
+
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+
+from dataplane.host.loop_thread import aside
+from fsm.records import PathFault
+from orchestrator.agents.controller import Duty
+from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.path.layout import MAX_FAULTS, MAX_TEXT, Layout
+from orchestrator.agents.runtime import Shell
+
+ROUND_S = 1.5
+
+T = TypeVar("T")
+
+
+class ForwardPath(Duty, Generic[T]):
+    """Periodically checks whether this host's firewall and routing let pool traffic through.
+
+    `state` returns an immutable snapshot of the agent's state. `layout` derives from it the tunnels, prefixes and ports
+    to check.
+
+    The checks run in the side thread, without the agent's kernel lock: a failover never waits for them.
+    """
+
+    def __init__(
+        self, shell: Shell, inspector: Inspector, state: Callable[[], T], layout: Callable[[T], Layout]
+    ) -> None:
+        self._shell, self._inspector, self._state, self._layout_of = shell, inspector, state, layout
+        self._layout: tuple[T, Layout] | None = None
+        self._faults: tuple[PathFault, ...] = ()
+        self._failed = False
+
+    def faults(self) -> Sequence[PathFault]:
+        """Return the firewall and routing faults that the latest inspection of this host found."""
+        return self._faults
+
+    async def run(self) -> None:
+        """Inspect the host's firewall and routing every ROUND_S, and wake the agent when the faults change."""
+        while True:
+            found = await aside(self._round(self._state()))
+            if found != self._faults:
+                self._faults = found
+                self._shell.log("forward path changed", faults=[fault.detail for fault in found])
+                self._shell.wake.set()
+            await self._shell.clock.sleep(ROUND_S)
+
+    async def close(self) -> None:
+        """Close the inspector's sockets."""
+        await aside(self._inspector.close())
+
+    async def _round(self, state: T) -> tuple[PathFault, ...]:
+        try:
+            if self._layout is None or self._layout[0] != state:
+                self._layout = state, self._layout_of(state)
+            self._layout = state, self._layout[1]
+            found = await self._inspector.inspect(self._layout[1])
+        except Exception as error:  # noqa: BLE001 - reported; a diagnosis must not end the agent or cost its readiness
+            again, self._failed = self._failed, True  # once is normal: an interface may vanish between two lookups
+            detail = f"the forward path can't be checked: {error}"[:MAX_TEXT]
+            return (PathFault("unchecked", detail, certain=False),) if again else self._faults
+        self._failed = False
+        # Leave room in the report for another controller's fault.
+        return tuple(sorted(found, key=lambda fault: not fault.certain))[: MAX_FAULTS - 1]

@@ -1,0 +1,174 @@
+"""Finds blocked pool traffic and closed ports by evaluating a host's firewall rules. No I/O."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from ipaddress import ip_network
+from itertools import groupby
+
+from dataplane.nft.advice import allow_forwarding, allow_input, manager
+from dataplane.nft.firewall import Drop, Firewall, Packets, is_private
+from dataplane.probe import connect
+from fsm.overlap import span
+from fsm.records import PathFault
+from fsm.records.forwarding import PortRule
+from orchestrator.agents.path.layout import RESPONDER, Layout, Port
+
+_FORWARD = ("forward",)
+
+
+def cause(drop: Drop) -> str:
+    """Name the firewall manager, hook and rule that cause a drop."""
+    return f"the firewall ({manager(drop.base)}, {drop.base.hook} hook): {drop}"
+
+
+def dropped(layout: Layout, what: str, drop: Drop, prefixes: Iterable[str], *, certain: bool) -> PathFault:
+    """Build the fault for forwarded packets that the firewall drops. `what` names the packets in its message."""
+    fix = allow_forwarding(drop, layout.interface_prefix)
+    return layout.fault("dropped", f"{what} are dropped by {cause(drop)}", prefixes, fix, certain=certain)
+
+
+def closed_ports(firewall: Firewall, ports: Iterable[Port], interface_prefix: str = "bgplb-") -> Iterator[PathFault]:
+    """Yield a fault for each port that the firewall blocks for every sender."""
+    for port in ports:
+        packets = Packets(port.version, port.protocol, dport=port.number, dnat=False)
+        packets = replace(packets, daddr=span(port.address) if port.address else None)
+        packets = replace(packets, iif=(port.device,) if port.device else (), not_via=interface_prefix)
+        if drop := firewall.evaluate(packets, "input").blocked:
+            device = f"{interface_prefix}*" if port.device.startswith(interface_prefix) else port.device
+            detail = f"{port.protocol.upper()} port {port.number} ({port.purpose}) is closed by {cause(drop)}"
+            fix = allow_input(drop, port.protocol, port.number, device)
+            yield PathFault("closed", detail, certain=False, fix=fix)
+
+
+def on_edge(firewall: Firewall, layout: Layout, clients: Packets, *, certain: bool) -> Iterator[PathFault]:
+    """Yield faults for pool prefixes whose client traffic the edge's firewall blocks on every port.
+
+    `clients` describes the incoming packets to evaluate. If no pool is blocked on the tunnel to its current gateway,
+    yield warnings for other tunnels that would be blocked after a failover.
+    """
+    now: dict[tuple[str, Drop], list[str]] = {}
+    later: dict[tuple[str, Drop], list[str]] = {}
+    for private, group in groupby(layout.families[clients.version], lambda prefix: is_private(span(prefix))):
+        prefixes = list(group)
+        # A private pool may be behind DNAT: then the outer hooks see an address that we don't know.
+        hooks = _FORWARD if private else ("prerouting", "forward", "postrouting")
+        for tunnel in layout.tunnels:
+            requests = replace(clients, oif=(tunnel,), dnat=None if private else False)
+            for what, drop, blocked in _blocked(firewall, requests, prefixes, hooks, hooks):
+                if owned := [prefix for prefix in blocked if layout.prefixes[prefix] == tunnel]:
+                    now.setdefault((what, drop), []).extend(owned)
+                elif len(blocked) == len(layout.families[clients.version]):  # else it may be of another group
+                    later[f"{what} through {tunnel}", drop] = blocked
+    for (what, drop), blocked in (now or later).items():
+        yield dropped(layout, f"IPv{clients.version} {what}", drop, blocked, certain=certain and bool(now))
+    explained = {prefix for blocked in now.values() for prefix in blocked}
+    for mapping in layout.mappings:
+        if mapping.version == clients.version and explained.isdisjoint(layout.index.holders(mapping.to)):
+            yield from _blocked_mapping(firewall, layout, clients, mapping, certain=certain)
+
+
+def _blocked_mapping(
+    firewall: Firewall, layout: Layout, clients: Packets, mapping: PortRule, *, certain: bool
+) -> Iterator[PathFault]:
+    owners = {layout.prefixes[prefix] for prefix in layout.index.holders(mapping.to)}
+    for tunnel in sorted(layout.tunnels, key=lambda tunnel: tunnel not in owners):
+        if found := _blocked_port(firewall, replace(clients, oif=(tunnel,)), mapping, "forward"):
+            what = f"packets for port {found[0]}/{mapping.protocol} through {tunnel}"
+            yield dropped(layout, what, found[1], [str(ip_network(mapping.to))], certain=certain and tunnel in owners)
+            return
+
+
+def _blocked_port(firewall: Firewall, clients: Packets, rule: PortRule, hook: str) -> tuple[int, Drop] | None:
+    """Return the first target port of the DNAT `rule` that the firewall blocks and the cause, or None."""
+    first = rule.translated(rule.port)
+    for port in firewall.distinct_ports(first, rule.translated(rule.end_port)):
+        packets = replace(clients, protocol=rule.protocol, daddr=span(rule.to), dport=port, dnat=True)
+        arriving = replace(packets, daddr=None, dnat=None, dport=port if first == rule.port else None)
+        path = (arriving, "prerouting"), (packets, hook), (packets.replies(), "output" if hook == "input" else hook)
+        for step in path:
+            if drop := firewall.evaluate(*step).blocked:
+                return port, drop
+    return None
+
+
+def _blocked_forwards(firewall: Firewall, layout: Layout, requests: Packets) -> Iterator[PathFault]:
+    """Yield a fault for each forwarded port that a gateway's firewall blocks for all clients or for health checks.
+
+    A UDP health check cannot detect either case, because it passes when it gets no reply.
+    """
+    source = span(RESPONDER.inside_address(requests.version))
+    checks = replace(requests, iif=(RESPONDER.host_device,), saddr=source, asymmetric=False)
+    for rule in (each for each in layout.forwards if each.version == requests.version):
+        hook = "input" if rule.to in layout.own else "forward"
+        for_all = _blocked_port(firewall, requests, rule, hook)
+        if found := for_all or _blocked_port(firewall, checks, rule, hook):
+            drop, pool = found[1], [str(ip_network(rule.address))]
+            what = f"{'packets' if for_all else 'health checks'} for {rule.target}/{rule.protocol}"
+            fault = dropped(layout, what, drop, pool, certain=bool(for_all))
+            if drop.base.hook == "input":
+                tunnels, last = f"{layout.interface_prefix}*", rule.translated(rule.end_port)
+                fault = replace(fault, fix=allow_input(drop, rule.protocol, rule.to_port, tunnels, last=last))
+            yield fault
+
+
+def _blocked(
+    firewall: Firewall, requests: Packets, prefixes: list[str], hooks: Sequence[str], reply_hooks: Sequence[str]
+) -> Iterator[tuple[str, Drop, list[str]]]:
+    """Yield (traffic direction, dropping rule, prefixes) for each group of `prefixes` that the firewall blocks.
+
+    The sorted prefixes are evaluated as one address range, which is halved only if a rule matches just part of it.
+    """
+    requests = replace(requests, daddr=(*span(prefixes[0])[:2], span(prefixes[-1])[2]))
+    found, divided = _round_trip(firewall, requests, hooks, reply_hooks)
+    if found:
+        yield *found, prefixes
+    elif divided and (half := len(prefixes) // 2):
+        yield from _blocked(firewall, requests, prefixes[:half], hooks, reply_hooks)
+        yield from _blocked(firewall, requests, prefixes[half:], hooks, reply_hooks)
+
+
+def _round_trip(
+    firewall: Firewall,
+    requests: Packets,
+    hooks: Sequence[str] = _FORWARD,
+    reply_hooks: Sequence[str] = _FORWARD,
+    protocols: Sequence[str] = ("udp", "tcp"),
+) -> tuple[tuple[str, Drop] | None, bool]:
+    """Determine whether the firewall drops the packets `requests` or their replies; return (drop, partial match).
+
+    The drop is (traffic direction, dropping rule) if every protocol is blocked in some direction, otherwise None. The
+    second value says whether a rule matches only part of the packets' address range.
+    """
+    found, divided = None, False
+    for protocol in protocols:
+        packets = replace(requests, protocol=protocol)
+        request, reply = firewall.evaluate(packets, *hooks), firewall.evaluate(packets.replies(), *reply_hooks)
+        divided = divided or request.divided or reply.divided
+        drop = request.blocked or reply.blocked
+        if drop is None:
+            return None, divided
+        found = "requests to pools" if request.blocked else "replies to clients", drop
+    return found, divided
+
+
+def on_gateway(firewall: Firewall, layout: Layout, version: int, *, forwards: bool) -> Iterator[PathFault]:
+    """Yield faults where a gateway's firewall drops client traffic to pools, or the edge's probes.
+
+    `forwards` says whether requests were seen being forwarded to a service behind the gateway. Traffic to local
+    services and IPVS passes through netfilter's input hook instead, so a blocking forward chain does not affect it.
+    """
+    prefixes = layout.families[version]
+    requests = Packets(version, iif=tuple(layout.tunnels), not_via=layout.interface_prefix, asymmetric=True)
+    for what, drop, blocked in _blocked(firewall, requests, prefixes, ("prerouting",), ()):
+        yield dropped(layout, f"IPv{version} {what}", drop, blocked, certain=True)
+    yield from _blocked_forwards(firewall, layout, requests)
+    responder = span(RESPONDER.inside_address(version))
+    probes = replace(requests, oif=(RESPONDER.host_device,), daddr=responder, dnat=True)
+    ping, _ = _round_trip(firewall, probes, protocols=("icmp" if version == 4 else "ipv6-icmp",))
+    syn, _ = _round_trip(firewall, replace(probes, dport=connect.PORT), protocols=("tcp",))
+    found, _ = _round_trip(firewall, requests)
+    closed = all(firewall.evaluate(replace(requests, protocol=each), "input").blocked for each in ("tcp", "udp"))
+    if found and (forwards or closed):
+        yield dropped(layout, f"IPv{version} {found[0]}", found[1], prefixes, certain=True)
+    elif probe := ping or syn:
+        yield dropped(layout, f"the edge's IPv{version} probes", probe[1], prefixes, certain=False)

@@ -1,0 +1,195 @@
+"""Finds forwarding faults on a host from its firewall rules, kernel route lookups and TCP handshake counters."""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+
+from dataplane.host.sysctl import Sysctls
+from dataplane.model import Link
+from dataplane.nft import handshakes
+from dataplane.nft.advice import allow_forwarding
+from dataplane.nft.firewall import Firewall, Outcome, Packets
+from dataplane.rtnetlink.lookup import RouteLookup
+from fsm.availability import blocks
+from fsm.listing import few
+from fsm.overlap import span
+from fsm.ports import Clock
+from fsm.records import PathFault
+from orchestrator.agents.path import filters, routes
+from orchestrator.agents.path.layout import RESPONDER, Layout
+from orchestrator.agents.path.routes import EdgeRoutes, Routes
+from orchestrator.agents.path.traffic import Traffic
+
+LISTING_S_PER_BYTE = 10e-6
+"""Pause between two ruleset listings, per byte listed: kube-proxy may change megabytes of rules every second."""
+
+
+@dataclass
+class _Family:
+    traffic: Traffic
+    routing: EdgeRoutes
+    inputs: object = None
+    """The values from which `proven` and `likely` were computed."""
+    proven: tuple[PathFault, ...] = ()
+    likely: tuple[PathFault, ...] = ()
+    """Faults that hold if clients have public addresses and arrive where their replies leave."""
+    refuted: set[PathFault] = field(default_factory=set)
+    detours: dict[PathFault, bool] = field(default_factory=dict)
+
+
+class Inspector:
+    """Checks one network namespace for faults that block pool traffic. `edge` is False on a gateway."""
+
+    def __init__(self, clock: Clock, *, edge: bool, namespace: str | None = None) -> None:
+        self._clock, self._edge = clock, edge
+        self._nft, self._lookup = handshakes.Handshakes(namespace), RouteLookup(namespace)
+        self._sysctls, self._families = Sysctls(namespace), dict[int, _Family]()
+        self._table, self._listing, self._generation, self._list_at_s = "", "", b"", 0.0
+        self._firewall = Firewall()
+        self._closed: tuple[object, tuple[PathFault, ...]] = None, ()
+        self._before: set[tuple[str, str]] = set()
+
+    async def inspect(self, layout: Layout) -> tuple[PathFault, ...]:
+        """Run one round of firewall, routing and packet loss checks, and return the faults. Raises DataplaneError.
+
+        A rule or route fault must persist for two rounds, so that a firewall reload or a pool move is not reported.
+        """
+        await self._refresh(layout)
+        self._families = {
+            version: self._families.get(version) or _Family(Traffic(version), EdgeRoutes(self._sysctls))
+            for version in layout.families
+        }
+        if not layout.tunnels:
+            return ()
+        if self._closed[0] != (inputs := (self._firewall, layout.ports)):
+            self._closed = inputs, await _computed(filters.closed_ports(*inputs, layout.interface_prefix))
+        found, lost = list(self._closed[1]), list[PathFault]()
+        links, counters = self._lookup.read_links(), self._nft.counters()
+        for version in layout.families:
+            family, here = self._families[version], Routes(self._lookup, layout, links, version)
+            family.traffic.note(counters)
+            static = [*await self._routing(family, here), *await self._filtering(family, layout, links, version)]
+            found += static
+            if any(fault.kind in ("dropped", "misrouted", "uplink") for fault in static):
+                family.traffic.requests.note(0, 1)  # the loss is explained, and must not outlast its cause
+                family.traffic.replies.note(0, 1)
+            lost += await self._losses(family.traffic, here)
+        before, self._before = self._before, {_identity(fault) for fault in found}
+        return tuple(dict.fromkeys([*(fault for fault in found if _identity(fault) in before), *lost]))
+
+    async def close(self) -> None:
+        """Close the netlink sockets used for nftables queries and route lookups."""
+        self._nft.close()
+        self._lookup.close()
+
+    async def _refresh(self, layout: Layout) -> None:
+        """Install the nftables table that counts TCP handshakes if needed, and reread the firewall if it changed."""
+        prefix, table = layout.interface_prefix, handshakes.REMOVAL
+        if layout.tunnels and self._edge:
+            table = handshakes.edge_table(prefix)
+        elif layout.tunnels:
+            table = handshakes.gateway_table(prefix, RESPONDER.host_device, layout.mask, layout.tunnels.values())
+        if table != self._table:
+            await self._nft.apply(table)
+            self._table = table
+        generation = self._nft.generation()
+        if layout.tunnels and generation != self._generation and self._clock.now() >= self._list_at_s:
+            listing = await self._nft.listing()
+            if "goto postrouting_syn" not in listing:  # flushed by a firewall's reload
+                await self._nft.apply(table)
+            self._generation, self._list_at_s = generation, self._clock.now() + len(listing) * LISTING_S_PER_BYTE
+            if listing != self._listing:
+                self._listing, self._firewall = listing, await asyncio.to_thread(Firewall, listing)
+
+    async def _routing(self, family: _Family, here: Routes) -> list[PathFault]:
+        if not self._edge:
+            return list(routes.on_gateway(here))
+        routing, traffic = family.routing, family.traffic
+        replying = bool(traffic.recent["replies_out"]) and not routing.uplinks  # else they may predate the route's loss
+        found = list(routing.check(here, replying=replying, reached=traffic.reached))
+        detour = routing.detour
+        if detour is None:
+            family.detours = {}
+        elif family.detours.get(detour, True) and traffic.recent["requests_in"]:
+            family.detours = {detour: set(await self._nft.devices()).isdisjoint(routing.uplinks)}
+        return found + [fault for fault, confirmed in family.detours.items() if confirmed and fault == detour]
+
+    async def _filtering(
+        self, family: _Family, layout: Layout, links: Mapping[int, Link], version: int
+    ) -> list[PathFault]:
+        firewall, uplinks, traffic = self._firewall, family.routing.uplinks, family.traffic
+        outside = tuple(sorted({*uplinks, *_outside(layout, links)})) if uplinks else ()
+        inputs = firewall, layout, uplinks, outside, traffic.reached
+        if inputs == family.inputs:
+            if traffic.recent["replies_out"] and traffic.recent["requests_out"]:
+                mapped = [mapping.to for mapping in layout.mappings]  # traffic on one port proves nothing about another
+                family.refuted = {x for x in family.likely if not blocks(replace(x, certain=True), mapped)}
+        elif self._edge:
+            anybody = Packets(version, iif=outside, not_via=layout.interface_prefix)
+            usual = replace(anybody, iif=uplinks, public=True)
+            family.proven = await _computed(filters.on_edge(firewall, layout, anybody, certain=True))
+            family.likely = await _computed(filters.on_edge(firewall, layout, usual, certain=False))
+        else:
+            family.proven = await _computed(filters.on_gateway(firewall, layout, version, forwards=traffic.reached))
+        family.inputs = inputs
+        return list(family.proven) or [fault for fault in family.likely if fault not in family.refuted]
+
+    async def _losses(self, traffic: Traffic, here: Routes) -> list[PathFault]:
+        """Return faults for TCP handshake packets that, by the nftables counters, enter this host but get lost.
+
+        These faults are never marked as certain, because any remote sender can influence the counters.
+        """
+        if not (traffic.requests.total or traffic.replies.total):
+            return []
+        layout, version = here.layout, here.version
+        requests, tunnels = Packets(version, not_via=layout.interface_prefix), tuple(layout.tunnels)
+        requests = replace(requests, oif=tunnels) if self._edge else replace(requests, iif=tunnels)
+        if traffic.replies.total:
+            if not self._edge and (devices := await self._nft.devices()):
+                detail = f"replies to clients leave by {few(devices)} instead of a tunnel"
+                fix = f"find the rule that takes them or changes their mark: {here.ip} rule; nft list ruleset"
+                return [here.fault("misrouted", detail, fix, certain=False)]
+            hooks = ("prerouting", "forward") if self._edge else ("prerouting", "output", "forward")
+            return [self._lost(here, "replies to clients", self._firewall.evaluate(requests.replies(), *hooks))]
+        for address, port in await self._nft.services(version):
+            outcome = self._firewall.evaluate(replace(requests, daddr=span(address), dport=port), "forward")
+            # Where no rule drops a valid request, the lost ones were invalid.
+            if outcome.blocked or (not outcome.per_client and (outcome.drops or self._nft.legacy(version))):
+                return [self._lost(here, f"requests to {address} port {port}", outcome)]
+        return []
+
+    def _lost(self, here: Routes, what: str, outcome: Outcome) -> PathFault:
+        prefix = here.layout.interface_prefix
+        if outcome.drops:
+            suspect, fix = filters.cause(outcome.drops[-1]), allow_forwarding(outcome.drops[-1], prefix)
+        elif self._nft.legacy(here.version):
+            program = "iptables-legacy" if here.version == 4 else "ip6tables-legacy"
+            suspect = f"the firewall: chain FORWARD of {program}"
+            fix = "; ".join(f"{program} -I FORWARD -{way} {prefix}+ -j ACCEPT" for way in "io")
+        else:
+            suspect, fix = "routing or rp_filter", f"{here.ip} route get CLIENT must find a route"
+        detail = f"{what} enter this host and do not leave it, probably because of {suspect}"
+        return here.fault("lost", detail, fix, certain=False)
+
+
+async def _computed(faults: Iterator[PathFault]) -> tuple[PathFault, ...]:
+    """Collect the lazily computed `faults` in a thread, so that a large ruleset does not block the event loop."""
+    return await asyncio.to_thread(lambda: tuple(faults))
+
+
+def _identity(fault: PathFault) -> tuple[str, str]:
+    """Return a key that identifies the same fault in successive inspections.
+
+    It omits rule handles and interfaces, which change when the firewall is reloaded.
+    """
+    return fault.kind, fault.detail.partition("(")[0]
+
+
+def _outside(layout: Layout, links: Mapping[int, Link]) -> Iterator[str]:
+    """Yield the names of the interfaces on which client traffic may arrive.
+
+    Loopback and bgplb's tunnels are excluded, as are bridges and WireGuard VPNs, which serve containers and staff.
+    """
+    for link in links.values():
+        if link.name != "lo" and link.name not in layout.tunnels and link.kind not in ("bridge", "wireguard"):
+            yield link.name

@@ -1,0 +1,118 @@
+"""The input of the path checks: a host's tunnels, pool prefixes and ports, derived from its agent's state. Pure."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+from dataplane.conntrack.control import GROUP as SYNC_GROUP
+from dataplane.conntrack.control import PORT as SYNC_PORT
+from dataplane.probe.responder import ProbeNamespace
+from fsm.conntrack_sync import peers_of
+from fsm.overlap import PrefixIndex, span
+from fsm.records import PathFault
+from fsm.records.forwarding import Forward, PortMapping
+from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.node import state as node_state
+from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.config.node_agent import NodeAgentConfig
+
+BFD_PORT = 3784
+MAX_FAULTS, MAX_PREFIXES, MAX_TEXT = 16, 64, 400
+EVERYTHING = {4: "0.0.0.0/0", 6: "::/0"}
+RESPONDER = ProbeNamespace().with_ipv6()
+
+
+@dataclass(frozen=True, slots=True)
+class Port:
+    """A port on which the host must accept packets, from `device` and to `address` where they are known."""
+
+    purpose: str
+    protocol: str
+    number: int
+    device: str = ""
+    address: str = ""
+    version: int = 4
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The tunnels, pool prefixes and ports for which a host's firewall and routing must allow traffic."""
+
+    interface_prefix: str
+    tunnels: Mapping[str, int]
+    """Tunnel interfaces; on a gateway, each with the mark of its connections."""
+    prefixes: Mapping[str, str]
+    """Pool prefixes; on an edge, each with the tunnel to its owner, if it has one."""
+    ports: tuple[Port, ...] = ()
+    mask: int = 0
+    mappings: tuple[PortMapping, ...] = ()
+    forwards: tuple[Forward, ...] = ()
+    own: frozenset[str] = frozenset()
+    """A gateway's addresses. A forward to one of them passes the input hook instead of the forward hook."""
+
+    @cached_property
+    def families(self) -> dict[int, list[str]]:
+        """The pool prefixes, grouped by IP version and sorted by address."""
+        found: dict[int, list[str]] = {}
+        for prefix in sorted(self.prefixes, key=span):
+            found.setdefault(span(prefix)[0], []).append(prefix)
+        return found
+
+    @cached_property
+    def index(self) -> PrefixIndex[str]:
+        """An index for finding the pool prefixes that overlap a given prefix."""
+        return PrefixIndex({prefix: {prefix} for prefix in self.prefixes})
+
+    def fault(self, kind: str, detail: str, prefixes: Iterable[str], fix: str, *, certain: bool) -> PathFault:
+        """Build a `PathFault` for `prefixes`, with its text and prefix list cut to a report's size limits.
+
+        If all pool prefixes of an address family are affected, they are replaced by 0.0.0.0/0 or ::/0.
+        """
+        affected = set(prefixes)
+        for version, family in self.families.items():
+            if affected.issuperset(family):
+                affected = affected.difference(family) | {EVERYTHING[version]}
+        named = tuple(sorted(affected, key=span)[:MAX_PREFIXES])
+        return PathFault(kind, detail[:MAX_TEXT], named, certain, fix if len(fix) <= MAX_TEXT else "")
+
+
+def of_edge(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
+    """Return the tunnels, pool prefixes and listening ports that the forwarding checks examine on an edge."""
+    devices = {tunnel.name: edge_state.device_name(config, tunnel) for tunnel in state.base.tunnels}
+    pools = [pool for pool in edge_state.commands(state).values() if not pool.deleted]
+    prefixes = {prefix: devices.get(pool.owner or "", "") for pool in pools for prefix in pool.prefixes}
+    ports = []
+    if bird := edge_state.bird_config(config, state.base):
+        for tunnel in state.base.tunnels:
+            inside = devices[tunnel.name], tunnel.edge_ipv4
+            version = 6 if ":" in tunnel.endpoint else 4
+            ports.append(Port(f"WireGuard from {tunnel.name}", "udp", tunnel.port, version=version))
+            ports += [Port("BGP", "tcp", bird.bgp_port, *inside), Port("BFD", "udp", BFD_PORT, *inside)]
+    tunnels = dict.fromkeys(devices.values(), 0)
+    mappings = tuple(mapping for pool in pools for mapping in pool.port_mappings)
+    return Layout(config.wireguard.interface_prefix, tunnels, prefixes, tuple(ports), mappings=mappings)
+
+
+def of_gateway(
+    config: NodeAgentConfig,
+    state: node_state.NodeState,
+    lan: str | None,
+    forwards: tuple[Forward, ...] = (),
+    own: frozenset[str] = frozenset(),
+) -> Layout:
+    """Return the tunnels, pool prefixes and listening ports that the forwarding checks examine on a gateway.
+
+    `lan` is the cluster LAN interface if conntrack sync runs on it, otherwise None.
+    """
+    tunnels = {node_state.device_name(config, tunnel): tunnel for tunnel in state.base.tunnels}
+    ports = [Port("BFD", "udp", BFD_PORT, device, tunnel.gateway_ipv4) for device, tunnel in tunnels.items()]
+    if lan:
+        address = config.lan.address
+        ports.append(Port("conntrack sync", "tcp", SYNC_PORT, lan, address, 6 if ":" in address else 4))
+        if not all(peer.certificate for peer in peers_of(state.base)):
+            ports.append(Port("legacy conntrack sync", "udp", SYNC_PORT, lan, SYNC_GROUP))
+    marks = {device: config.marks.value(tunnel.edge_index) for device, tunnel in tunnels.items()}
+    prefixes = dict.fromkeys(node_state.prefixes(state.pools), "")
+    return Layout(
+        config.wireguard.interface_prefix, marks, prefixes, tuple(ports), config.marks.mask, forwards=forwards, own=own
+    )

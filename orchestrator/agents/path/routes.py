@@ -1,0 +1,215 @@
+"""Faults in a host's routing, found by asking the kernel where a client's packets would go."""
+
+from collections.abc import Iterator, Mapping
+from ipaddress import IPv4Address, IPv6Address, ip_network
+
+from dataplane.host.sysctl import Sysctls
+from dataplane.model import TABLE_MAIN, Link, Rule
+from dataplane.rtnetlink.lookup import Hop, RouteLookup
+from fsm.listing import few
+from fsm.overlap import meet, span
+from fsm.records import PathFault
+from orchestrator.agents.node.state import MARK_RULE
+from orchestrator.agents.path.layout import EVERYTHING, MAX_PREFIXES, RESPONDER, Layout
+
+CLIENTS = {
+    4: ("198.51.100.77", *(str(IPv4Address(block << 24 | 0x10101)) for block in (12, 73, 126))),
+    6: ("2001:db8:c11e::77", *(str(IPv6Address(block << 112 | 1)) for block in (0x2003, 0x2601))),
+}
+"""Stand-ins for clients in lookups; nothing is sent to them. A full BGP table has no route to a documentation range,
+so the others lie in large allocations."""
+PER_ROUND = 32
+"""Prefixes of a family whose route is looked up in one round; the rest follow in the next rounds."""
+
+
+class Routes:
+    """Provides kernel route and ip rule lookups for one IP version during one inspection of the host.
+
+    `links` maps each ifindex to its interface.
+    """
+
+    def __init__(self, lookup: RouteLookup, layout: Layout, links: Mapping[int, Link], version: int) -> None:
+        self.lookup, self.layout, self.links, self.version = lookup, layout, links, version
+        self.indexes = {link.name: index for index, link in links.items() if link.up}
+        self.ip = "ip" if version == 4 else "ip -6"
+
+    def device(self, hop: Hop) -> str:
+        """Return the name of the outgoing interface in the route lookup result `hop`, or `#IFINDEX` if unknown."""
+        return self.links[hop.index].name if hop.index in self.links else f"#{hop.index}"
+
+    def rules(self) -> list[Rule]:
+        """Return the ip rules of this IP version that bgplb did not install, by priority and without priority 0."""
+        found = (r for r in self.lookup.read_rules() if r.family == f"ipv{self.version}" and r.priority and not r.ours)
+        return sorted(found, key=lambda rule: rule.priority)
+
+    def describe(self, hop: Hop | None) -> str:
+        """Describe a route lookup result for a fault message, as in "leave by eth0 (table 100, ip rule 50)"."""
+        if hop is None:
+            return "are discarded by a route, an ip rule or rp_filter"
+        rules = [str(rule.priority) for rule in self.rules() if rule.table == hop.table]
+        return f"leave by {self.device(hop)} (table {hop.table}, ip rule {few(rules)})"
+
+    def fault(self, kind: str, detail: str, fix: str, *, certain: bool) -> PathFault:
+        """Build a `PathFault` that affects all pool prefixes of this IP version."""
+        return self.layout.fault(kind, f"IPv{self.version} {detail}", [EVERYTHING[self.version]], fix, certain=certain)
+
+
+def on_gateway(routes: Routes) -> Iterator[PathFault]:
+    """Yield a fault for each of a gateway's tunnels if replies with that tunnel's fwmark are not routed into it."""
+    layout, inside = routes.layout, routes.indexes.get(RESPONDER.host_device)
+    source = RESPONDER.inside_address(routes.version)
+    for tunnel, mark in layout.tunnels.items():
+        if inside is None or tunnel not in routes.indexes:
+            continue  # a precondition reports that
+        hops = [routes.lookup.route(source, client, inside, mark) for client in CLIENTS[routes.version]]
+        wrong = [hop for hop in hops if hop is None or not (hop.local or routes.device(hop) == tunnel)]
+        if not wrong:
+            continue
+        configured = {
+            a.device for a in routes.lookup.read_addresses(routes.links) if (":" in a.cidr) == (":" in source)
+        }
+        if tunnel not in configured:
+            continue  # the family is disabled: a precondition names that cause
+        before = [rule.priority for rule in routes.rules() if wrong[0] and rule.priority <= MARK_RULE]
+        fix = f"{routes.ip} route get {CLIENTS[routes.version][0]} mark {mark:#x} must name {tunnel}"
+        if (
+            wrong[0] is None and routes.version == 4
+        ):  # with src_valid_mark, a strict filter expects them from the tunnel
+            fix = f"sysctl net.ipv4.conf.{RESPONDER.host_device}.rp_filter=2  # and {fix}"
+        if before:  # a goto reads no table of ours, and is harmless once bgplb is gone
+            fix = f"{routes.ip} rule add priority {before[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"
+        detail = f"replies to clients {routes.describe(wrong[0])} instead of entering {tunnel}"
+        yield routes.fault("misrouted", detail, fix, certain=len(wrong) == len(hops) and bool(before))
+
+
+class EdgeRoutes:
+    """Checks an edge's routing between clients and pools for one IP version, keeping state between inspections."""
+
+    def __init__(self, sysctls: Sysctls) -> None:
+        self._sysctls = sysctls
+        self.uplinks: tuple[str, ...] = ()
+        """The interfaces by which replies leave."""
+        self.detour: PathFault | None = None
+        """The fault to report if requests do not arrive on `uplinks`: a policy rule leads replies into a VPN."""
+        self._had_route: bool | None = None
+        self._next = 0
+        self._wrong: dict[str, Hop | None] = {}
+
+    def check(self, routes: Routes, *, replying: bool, reached: bool) -> Iterator[PathFault]:
+        """Yield the faults in the edge's uplink and in its routing of client requests and replies.
+
+        `replying` says whether replies have just left the host, and `reached` whether a client request ever arrived.
+        """
+        layout, family = routes.layout, routes.layout.families[routes.version]
+        addresses = [a for a in routes.lookup.read_addresses(routes.links) if (":" in a.cidr) == (routes.version == 6)]
+        addresses = sorted((a for a in addresses if a.device not in layout.tunnels), key=str)
+        own = {address.cidr.partition("/")[0]: address.device for address in addresses}
+        yield from _own_addresses(layout, own)
+        self.detour = None
+        prefix = next((p for p in family if layout.prefixes[p] in routes.indexes and _sample(p) not in own), None)
+        if prefix is None:
+            return
+        source, tunnel = _sample(prefix), routes.indexes[layout.prefixes[prefix]]
+        found = {routes.lookup.route(source, client, tunnel): client for client in CLIENTS[routes.version]}
+        hops = {
+            h: client for h, client in found.items() if h and not h.local and routes.device(h) not in layout.tunnels
+        }
+        self.uplinks = tuple(sorted({routes.device(hop) for hop in hops}))
+        if hops or replying:
+            self._had_route = bool(hops)
+        if not hops:
+            # A private installation may have routes to its clients only.
+            if self._had_route or (self._had_route is None and ip_network(prefix).is_global):
+                fix = f"bring the uplink up, or: {routes.ip} route add default via ROUTER"
+                yield routes.fault("uplink", "replies have no route to clients", fix, certain=bool(self._had_route))
+            return
+        errors = [_uplink_error(routes, hop) for hop in hops]
+        if all(errors):
+            yield routes.fault("uplink", f"uplink {errors[0]}", "check the link and the router", certain=True)
+            return
+        hop, client = next(iter(hops.items()))
+        self.detour = _detour(routes, hop, prefix)
+        yield from self._steering(routes, client, hop.index)
+        for subnet in (str(ip_network(a.cidr, strict=False)) for a in addresses if a.device == routes.device(hop)):
+            # A router outside the subnet may route all of it to this host.
+            if not reached or not hop.via or meet(span(hop.via), span(subnet)):
+                yield from self._on_link(routes, hop, subnet, own)
+
+    def _steering(self, routes: Routes, client: str, uplink: int) -> Iterator[PathFault]:
+        """Yield a fault if the kernel would not route a client's requests for a pool prefix into a tunnel.
+
+        Any tunnel is accepted, since the pool may be moving between gateways.
+        """
+        layout, family = routes.layout, routes.layout.families[routes.version]
+        start = self._next if self._next < len(family) else 0
+        self._next = start + PER_ROUND
+        due = [p for p in (*list(self._wrong)[:MAX_PREFIXES], *family[start : self._next]) if layout.prefixes.get(p)]
+        hops = {prefix: routes.lookup.route(client, _sample(prefix), uplink) for prefix in due}
+        self._wrong = {p: h for p, h in hops.items() if not (h and (h.local or routes.device(h) in layout.tunnels))}
+        for prefix, hop in list(self._wrong.items())[:1]:
+            detail = f"requests to {prefix} {routes.describe(hop)} instead of entering a tunnel"
+            before = [rule.priority for rule in routes.rules() if hop and rule.table == hop.table != TABLE_MAIN]
+            fix = f"remove the conflicting route or rule: {routes.ip} route show table all match {_sample(prefix)}"
+            if before:
+                fix = f"{routes.ip} rule add priority {before[0] - 1} to {prefix} lookup main"
+            yield layout.fault("misrouted", detail, self._wrong, fix, certain=bool(before))
+
+    def _on_link(self, routes: Routes, hop: Hop, subnet: str, own: Mapping[str, str]) -> Iterator[PathFault]:
+        """Yield a fault for pool prefixes in the uplink's subnet for which this host does no proxy ARP or NDP."""
+        layout, device, ipv4 = routes.layout, routes.device(hop), routes.version == 4
+        inside = {
+            p for p in layout.index.holders(subnet) if _sample(p) not in own and meet(span(_sample(p)), span(subnet))
+        }
+        inside -= {str(ip_network(mapping.to)) for mapping in layout.mappings}  # reached by DNAT, not by neighbours
+        if not inside or _is_point_to_point(routes, hop):
+            return
+        setting = "net.ipv4.conf.{}.proxy_arp" if ipv4 else "net.ipv6.conf.{}.proxy_ndp"
+        names = [setting.format(each.replace(".", "/")) for each in ("all", device)]
+        enabled = "1" in self._sysctls.read(names).values()
+        if ipv4 and enabled:
+            return
+        if ipv4 or enabled:
+            inside -= {prefix for each in routes.lookup.proxies(hop.index) for prefix in layout.index.holders(each)}
+        if inside:
+            detail = f"{few(inside)} is in the subnet of {device}, with no proxy {'ARP' if ipv4 else 'NDP'} entry"
+            fix = f"{routes.ip} neigh add proxy {_sample(min(inside))} dev {device}"
+            fix += "  # for each address in use, or set proxyNeighbors in the pool"
+            yield layout.fault("on-link", detail, inside, fix if ipv4 else f"sysctl {names[0]}=1; {fix}", certain=False)
+
+
+def _own_addresses(layout: Layout, own: Mapping[str, str]) -> Iterator[PathFault]:
+    for address, device in own.items():
+        for prefix in layout.index.holders(address):
+            detail = (
+                f"pool prefix {prefix} contains the edge's own address {address} ({device}), which is not forwarded"
+            )
+            fix = f"remove {address} from {device} or from the pool; to share its ports, use 'bgplb expose'"
+            yield layout.fault("own-address", detail, [prefix], fix, certain=span(prefix) == span(address))
+
+
+def _uplink_error(routes: Routes, hop: Hop) -> str:
+    if not routes.lookup.has_carrier(hop.index):
+        return f"{routes.device(hop)} has no carrier"
+    if hop.via and not routes.lookup.answers(hop):
+        return f"{routes.device(hop)}: the router {hop.via} does not answer {'ARP' if routes.version == 4 else 'NDP'}"
+    return ""
+
+
+def _detour(routes: Routes, hop: Hop, prefix: str) -> PathFault | None:
+    """Return a fault if replies are diverted by a catch-all ip rule: one that selects neither source nor interface."""
+    rules = [rule for rule in routes.rules() if rule.table == hop.table] if hop.table != TABLE_MAIN else []
+    if not rules or any(rule.source or rule.came_in for rule in rules):
+        return None
+    fix = f"{routes.ip} rule add priority {rules[0].priority - 1} from {prefix} lookup main  # for each prefix"
+    detail = f"replies to clients {routes.describe(hop)}, where no requests arrive"
+    return routes.fault("misrouted", detail, fix, certain=False)
+
+
+def _is_point_to_point(routes: Routes, hop: Hop) -> bool:
+    return hop.index in routes.links and routes.links[hop.index].kind in ("wireguard", "gre", "sit", "ipip", "ip6tnl")
+
+
+def _sample(prefix: str) -> str:
+    """An address from the middle of a prefix: the first and last may be a subnet's anycast or broadcast address."""
+    version, first, last = span(prefix)
+    return str((IPv4Address if version == 4 else IPv6Address)((first + last) // 2))

@@ -1,0 +1,56 @@
+"""Detects packet loss inside a host by comparing counts of TCP handshake packets entering and leaving it. No I/O."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from dataplane.nft.handshakes import COUNTERS
+
+QUIET_ROUNDS = 8
+"""Rounds without a lost packet after which a loss is forgotten."""
+
+
+@dataclass(slots=True)
+class Loss:
+    """Counts the TCP handshake packets of one direction that have entered the host since one last left it."""
+
+    packets: int = 0
+    rounds: int = 0
+    quiet: int = 0
+
+    def note(self, entered: int, left: int) -> None:
+        """Record how many TCP handshake packets entered and left the host since the previous inspection."""
+        self.quiet = 0 if entered else self.quiet + 1
+        if left or self.quiet >= QUIET_ROUNDS:
+            self.packets = self.rounds = 0
+        elif entered:
+            self.packets, self.rounds = self.packets + entered, self.rounds + 1
+
+    @property
+    def total(self) -> bool:
+        """Whether the host loses all handshake packets: at least 3 entered over 2 or more inspections, none left.
+
+        One client's retransmissions are enough to show that; a single burst is not.
+        """
+        return self.packets >= 3 and self.rounds >= 2
+
+
+class Traffic:
+    """Tracks the nftables TCP handshake counters of one IP version to detect lost requests and replies."""
+
+    def __init__(self, version: int) -> None:
+        self._version = version
+        self._before = dict.fromkeys(COUNTERS, 0)
+        self.recent = dict(self._before)
+        """The increase in the last round."""
+        self.requests, self.replies = Loss(), Loss()
+        self.reached = False
+        """Whether a request has ever entered the forward hook."""
+
+    def note(self, counters: Mapping[str, int]) -> None:
+        """Update the request and reply loss counts from the current values of the nftables handshake counters."""
+        now = {name: counters.get(f"{name}{self._version}", 0) for name in COUNTERS}
+        new = self.recent = {name: max(now[name] - self._before[name], 0) for name in COUNTERS}
+        self._before, self.reached = now, self.reached or bool(new["requests_in"])
+        scan = new["known_in"] * 2 < new["requests_in"]  # clients ask for services, a scanner mostly for other ports
+        self.requests.note(0 if scan else new["known_in"], new["requests_out"])
+        self.replies.note(new["replies_in"], new["replies_out"])

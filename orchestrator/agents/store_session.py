@@ -1,0 +1,188 @@
+"""An agent's etcd session: lease, registration, heartbeat, desired state watch and reports.
+
+etcd may be unavailable for hours; the agent then keeps applying the last desired state.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from fsm.ports import Clock
+from orchestrator.agents.problems import brief
+from orchestrator.agents.reports import Reports
+from orchestrator.agents.update_gate import Gate
+from orchestrator.store.heartbeat import HeartbeatWriter
+from orchestrator.store.keys import Keys
+from orchestrator.store.lease import LeaseSession
+from orchestrator.store.mirror import Mirror
+from orchestrator.store.port import (
+    Change,
+    Refused,
+    Store,
+    StoreChanged,
+    Unavailable,
+)
+from orchestrator.store.registration import VERIFY_EVERY_S, NameTaken, Registration, until_obeyed
+
+REPAIR_EVERY_S = 10.0
+REFUSED_PAUSE_S = 2.0
+
+Log = Callable[..., None]
+
+
+class AgentLink:
+    """Runs an agent's etcd session in the background, and passes desired state changes to `on_desired`."""
+
+    def __init__(
+        self,
+        *,
+        store: Store,
+        keys: Keys,
+        clock: Clock,
+        session: LeaseSession,
+        heartbeat: HeartbeatWriter,
+        registration: Registration,
+        role: str,
+        name: str,
+        on_desired: Callable[[tuple[Change, ...]], None],
+    ) -> None:
+        self._store, self._keys, self._role, self._name = store, keys, role, name
+        self._session, self._heartbeat, self._registration = session, heartbeat, registration
+        self._clock, self._log, self._on_desired = clock, registration.log, on_desired
+        self._recollection = registration.recollection
+        self._confirmed_s = clock.now()
+        self._refused = ""
+        self._beat_revision = 0
+        heartbeat.on_commit = self._on_heartbeat
+        self.reports = Reports(
+            store,
+            session,
+            clock,
+            urgent=keys.observed_base(role, name),
+            guard=registration.guard,
+            renew=self._register_anew,
+        )
+        self._listen()
+
+    def _listen(self) -> None:
+        """Create an empty local cache of the agent's desired state in etcd, and the filter for its stale updates."""
+        prefix = self._keys.desired_prefix(self._role, self._name)
+        self.gate = Gate(self._store, self._keys, prefix, self._clock, self._on_desired, self._log)
+        self.mirror = Mirror(self._store, prefix, self._clock, REPAIR_EVERY_S, self.gate.on_changes)
+        self._adoptions = self._recollection.adoptions
+
+    @property
+    def refusal(self) -> str:
+        """Why the agent distrusts the etcd cluster, as after a restore; empty if it is accepted or not reached yet."""
+        return self._recollection.refusal
+
+    @property
+    def unsaved(self) -> str:
+        """The error from saving the etcd store's generation ID and revision to local disk; empty if there is none."""
+        return self._recollection.unsaved
+
+    async def run(self) -> None:
+        """Maintain the agent's etcd session until cancelled.
+
+        Raises NameTaken, at start-up or after a lost lease, if another agent is registered under the same name.
+
+        Rejected requests (no space, no permission) and unreadable values are treated as an outage: the agent keeps its
+        last desired state and retries, and its keys remain until the lease expires. The same holds for a store whose
+        identity changed, where the agent registers only to say that it rejects the store.
+        """
+        while True:
+            try:
+                await self._registration.register()
+                if self.refusal:
+                    await until_obeyed(self._registration, self._session, self._store, self._clock, self._log)
+                else:
+                    await self._linked()
+            except Exception as error:
+                if _is_taken(error):
+                    raise
+                reason = _reason(error)
+                self._recollection.saw(self.mirror.revision)
+                if reason != self._refused:
+                    self._log("the store refuses", reason=reason)
+                self._refused = reason
+            await self._clock.sleep(REFUSED_PAUSE_S)
+
+    async def _linked(self) -> None:
+        if self._adoptions != self._recollection.adoptions:
+            self._listen()
+        self._beat_revision = 0
+        self.gate.born_revision = self._recollection.memory.born_revision
+        self.reports.forget_written()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.gate.run(), name="gaps")
+            group.create_task(self._session.run(), name="lease")
+            group.create_task(self._heartbeat.run(), name="heartbeat")
+            group.create_task(self._heartbeat.keep_pace(), name="extra heartbeats")
+            group.create_task(self.mirror.run(), name="desired")
+            group.create_task(self.reports.run(), name="reports")
+            group.create_task(self._registration.keep(self._registered_again), name="registration")
+            group.create_task(self._registration.verify(), name="registration check")
+            group.create_task(self._verify_reports(), name="reports check")
+            group.create_task(self._recollection.keep(self._store, self._clock), name="store memory")
+            group.create_task(self._heartbeat.notice(self._log), name="silence")
+
+    def _registered_again(self) -> None:
+        self._require_accepted()
+        self.reports.forget_written()
+
+    async def _register_anew(self) -> None:
+        await self._registration.register()
+        self._require_accepted()
+
+    def _require_accepted(self) -> None:
+        """Raise StoreChanged if, at its last registration, the agent found etcd to be replaced or restored."""
+        if self.refusal:
+            raise StoreChanged(self.refusal)
+
+    async def _verify_reports(self) -> None:
+        """Periodically rewrite reports that someone else changed or deleted, which would otherwise stay wrong."""
+        prefix = self._keys.observed_prefix(self._role, self._name)
+        while True:
+            await self._clock.sleep(VERIFY_EVERY_S)
+            try:
+                found = await self.reports.verify(prefix)
+            except Unavailable:
+                continue
+            except Refused as error:
+                self._log("reports cannot be verified; 'bgplb etcd bootstrap-auth' allows it", reason=str(error))
+                await asyncio.Event().wait()
+                continue
+            if found:
+                self._log("reports were changed externally; rewriting them", keys=found)
+
+    def lease_left_s(self) -> float:
+        """Return the seconds for which the agent's etcd lease is guaranteed valid; 0 or less if it may have expired."""
+        return self._session.deadline(self._clock.now())
+
+    def silent_s(self) -> float | None:
+        """Seconds since etcd last confirmed a heartbeat; None if it never did."""
+        return self._clock.now() - self._confirmed_s if self._beat_revision else None
+
+    def _on_heartbeat(self, revision: int) -> None:
+        """Record a committed heartbeat. Raises StoreChanged if its revision did not increase.
+
+        The watch may be idle for days, whereas heartbeats check for a restore four times a second.
+        """
+        before, self._beat_revision = self._beat_revision, revision
+        if revision <= before:
+            raise StoreChanged(f"the store went back: a heartbeat at revision {revision}, the last was at {before}")
+        self._confirmed_s = self._clock.now()
+        self._recollection.saw(revision)
+        if self._refused:
+            self._refused = ""
+            self._log("the store answers again")
+
+
+def _is_taken(error: Exception) -> bool:
+    """Whether the error is NameTaken, or an exception group that contains it."""
+    return isinstance(error, NameTaken) or (isinstance(error, ExceptionGroup) and error.subgroup(NameTaken) is not None)
+
+
+def _reason(error: BaseException) -> str:
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return brief(error)

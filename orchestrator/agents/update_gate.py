@@ -1,0 +1,123 @@
+"""Keeps outdated desired state in the etcd watch from reaching the agent.
+
+After the process has been paused, its buffers hold updates that may be long outdated. The gate then rereads etcd,
+delivers the current state, and drops watch events older than that read. For an edge that started without saved state,
+it also withholds pool commands written before the edge first connected.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from fsm.places import DesiredPlace
+from fsm.ports import Clock
+from orchestrator.store.keys import Keys
+from orchestrator.store.port import Change, Store, Unavailable
+
+BEAT_S = 0.25
+GAP_S = 1.0
+"""A pause this long is a stall: four heartbeats, after which the leader considers the agent stale."""
+RETRY_S = 0.2
+
+Log = Callable[..., None]
+Deliver = Callable[[tuple[Change, ...]], None]
+
+
+class Gate:
+    """Passes desired state changes from the etcd watch to the agent, dropping those made stale by a process stall.
+
+    `run` must be running for as long as the watch is.
+    """
+
+    def __init__(self, store: Store, keys: Keys, prefix: str, clock: Clock, deliver: Deliver, log: Log) -> None:
+        self._store, self._keys, self._prefix, self._clock = store, keys, prefix, clock
+        self._deliver, self._log = deliver, log
+        self.born_revision = 0
+        """Desired pool state written up to this revision is withheld."""
+        self._beat_s = clock.now()
+        self._floor = 0
+        self._known: set[str] = set()
+        self._resync_due = asyncio.Event()
+        self._withheld: dict[str, Change] = {}
+        """The latest watch event per key received during a resync. The resync's read may be older."""
+        self.gaps = 0
+        """The number of stalls detected."""
+
+    def on_changes(self, changes: tuple[Change, ...]) -> None:
+        """Deliver changes from the etcd watch to the agent, or hold them back while etcd is reread after a stall."""
+        self._detect_stall()
+        if self._resync_due.is_set():
+            self._withheld |= {change.key: change for change in changes}
+        else:
+            self._pass(self._newer(changes))
+
+    async def run(self) -> None:
+        """Detect stalls of this process and reread the desired state from etcd after each, until cancelled.
+
+        Each call resets the lowest accepted revision: the watch rereads everything, and a restored etcd has lower
+        revisions.
+        """
+        self._beat_s, self._floor = self._clock.now(), 0
+        while True:
+            await self._clock.sleep(BEAT_S)
+            self._detect_stall()
+            if self._resync_due.is_set():
+                await self._resync()
+
+    def _detect_stall(self) -> None:
+        """Schedule a reread of etcd if this process has been paused for more than GAP_S.
+
+        This also runs before each delivery, since a watch event may arrive before the timer fires.
+        """
+        now = self._clock.now()
+        if now - self._beat_s > BEAT_S + GAP_S and not self._resync_due.is_set():
+            self.gaps += 1
+            self._log("process stalled; rereading desired state", gap_s=round(now - self._beat_s, 2))
+            self._resync_due.set()
+        self._beat_s = now
+
+    async def _resync(self) -> None:
+        """Reread and deliver the desired state. Nothing is delivered until etcd responds."""
+        while True:
+            began_s = self._clock.now()
+            try:
+                snapshot = await self._store.list(self._prefix)
+            except Unavailable:
+                await self._clock.sleep(RETRY_S)
+                self._beat_s = self._clock.now()
+                continue
+            if self._clock.now() - began_s <= GAP_S:  # otherwise we stalled again, and the response is stale too
+                break
+        self._floor = max(self._floor, snapshot.revision)
+        self._resync_due.clear()
+        self._beat_s = self._clock.now()
+        present = {kv.key for kv in snapshot.items}
+        gone = [Change(key, None, 0, snapshot.revision, 0) for key in sorted(self._known - present)]
+        now = [Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in snapshot.items]
+        withheld, self._withheld = self._withheld, {}
+        self._pass((*gone, *now))
+        if later := self._newer(withheld.values()):
+            self._pass(later)
+
+    def _newer(self, changes: Iterable[Change]) -> tuple[Change, ...]:
+        """Return the changes whose revision is higher than that of the last full reread of etcd."""
+        return tuple(change for change in changes if change.mod_revision > self._floor)
+
+    def _pass(self, changes: tuple[Change, ...]) -> None:
+        for change in changes:
+            (self._known.discard if change.value is None else self._known.add)(change.key)
+        meant = tuple(change for change in changes if not self._predates_edge(change))
+        if meant or not changes:
+            self._deliver(meant)
+
+    def _predates_edge(self, change: Change) -> bool:
+        """Return whether `change` is a pool command written before this edge first connected to etcd.
+
+        This applies only to an edge that started without saved state.
+        """
+        if change.value is None or change.mod_revision > self.born_revision:
+            return False
+        try:
+            place = self._keys.parse(change.key)
+        except ValueError:
+            return False  # the agent reports the unknown key
+        return isinstance(place, DesiredPlace) and place.type == "pool"

@@ -1,0 +1,1 @@
+"""`bgplb expose`: forward public ports to services on or behind the gateways."""

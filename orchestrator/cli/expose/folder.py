@@ -1,0 +1,115 @@
+"""Edits the manifest folder for `bgplb expose`, one whole file at a time. All functions raise CliError."""
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import yaml
+
+from dataplane.host import atomic_file
+from fsm.listing import few
+from fsm.records import EdgeGatewaySpec, PoolSpec
+from orchestrator.cli.environment import CliError, Environment, Exit
+from orchestrator.config.files import load
+from orchestrator.config.orchestrator import OrchestratorConfig
+from orchestrator.config.problems import ConfigError
+from orchestrator.config.yaml_text import documents
+from orchestrator.intent.exposures import Json, is_single
+from orchestrator.intent.folder import FolderUnreadable, read_files
+from orchestrator.intent.loader import Intent, read_intent
+
+HEADER = "# Written by 'bgplb expose'. You may edit this file, or delete it to close the ports.\n"
+
+
+def locate(env: Environment, given: Path | None) -> Path:
+    """Return the folder given by --manifests, or else that of this host's orchestrator."""
+    if given is not None:
+        return given
+    file = env.etc / "orchestrator.yaml"
+    if not os.path.exists(file):  # noqa: PTH110 - Path.exists raises if access is denied
+        raise CliError(Exit.PREREQUISITE, f"{file} not found: run this as root on the server, or give --manifests")
+    try:
+        folder = load(file, OrchestratorConfig).manifests
+    except ConfigError as error:
+        raise CliError(Exit.BAD_INPUT, str(error)) from error
+    if folder is None:
+        text = f"{file} names no manifest folder; in Kubernetes, create an EIPPool as in docs/expose.md"
+        raise CliError(Exit.REFUSED, text)
+    return folder
+
+
+@contextmanager
+def locked(path: Path) -> Iterator["Folder"]:
+    """Read the folder under a lock, so that two commands cannot take the same port or pool address."""
+    try:
+        with ExitStack() as stack:
+            descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield Folder(path)
+    except PermissionError as error:
+        raise CliError(Exit.PREREQUISITE, f"{error.filename}: {error.strerror}; run this as root") from error
+    except OSError as error:
+        raise CliError(Exit.BAD_INPUT, f"{error.filename}: {error.strerror}") from error
+    except FolderUnreadable as error:
+        raise CliError(Exit.BAD_INPUT, f"{path}: {error}") from error
+
+
+def render(document: Json) -> str:
+    """Return the text of a manifest file."""
+    return HEADER + yaml.safe_dump(document, sort_keys=False)
+
+
+class Folder:
+    """A valid manifest folder. Every change is validated against the other files before it is written."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self._files = path, read_files(path)
+        self.intent = self._validated(self._files)
+
+    def _validated(self, files: dict[str, bytes]) -> Intent:
+        intent = read_intent(files, str(self.path))
+        if not intent.ok:
+            raise CliError(Exit.BAD_INPUT, "\n".join(map(str, intent.problems)))
+        return intent
+
+    def group(self, name: str | None) -> EdgeGatewaySpec:
+        """Return the EdgeGateway of this name, or the only one."""
+        found = [group for group in self.intent.edge_gateways if name in (None, group.name)]
+        if len(found) != 1:
+            known = few(group.name for group in self.intent.edge_gateways)
+            raise CliError(Exit.BAD_INPUT, f"--group must name one EdgeGateway of {self.path}: {known}")
+        return found[0]
+
+    def file_of(self, pool: str) -> Path:
+        """Return the file that defines a pool, or would define a new one."""
+        return self.path / self.intent.origins.get(("EIPPool", pool), f"{pool}.yaml")
+
+    def document(self, pool: PoolSpec) -> Json:
+        """Return the parsed manifest of a pool that holds a single port forward.
+
+        Raises CliError if the file is a symlink, or if the pool or file holds more, which an edit might destroy.
+        """
+        file = self.file_of(pool.name)
+        found = [each.value for each in documents(self._files[file.name], keep_ambiguous=True)]
+        if not is_single(pool) or len(found) != 1 or found[0]["kind"] != "EIPPool" or file.is_symlink():
+            raise CliError(Exit.REFUSED, f"{file} is not a plain file with just this exposure; edit it by hand")
+        return dict(found[0])
+
+    def preview(self, name: str, document: Json) -> PoolSpec:
+        """Return the pool as the leader would accept it if this manifest were saved."""
+        intent = self._validated(self._files | {self.file_of(name).name: render(document).encode()})
+        return next(pool for pool in intent.pools if pool.name == name)
+
+    def save(self, name: str, document: Json) -> None:
+        """Create or replace a pool's file atomically."""
+        atomic_file.write(self.file_of(name), render(document).encode(), mode=0o644)
+
+    def delete(self, pool: PoolSpec) -> None:
+        """Delete a port forward's manifest file, after checking that the remaining files are valid without it."""
+        self.document(pool)
+        file = self.file_of(pool.name)
+        self._validated({name: data for name, data in self._files.items() if name != file.name})
+        file.unlink()

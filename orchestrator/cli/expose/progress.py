@@ -1,0 +1,115 @@
+"""Polls the site's status until a port forward works or is removed, and reports what prevents that."""
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+from pathlib import Path
+
+from fsm.availability import blocks
+from fsm.records import PathFault, PoolSpec
+from fsm.records.forwarding import FIRST_PORT, HOST, Forward
+from fsm.types import Probe
+from orchestrator.cli.environment import CliError, Environment, Exit
+from orchestrator.cli.status import status_now
+from orchestrator.intent.exposures import Json
+from orchestrator.status.verdict import Word, verdict
+
+POLL_S = 0.5
+SETTLE_S = 6.0
+"""How long an imperfect result must last to be final: standbys report later, and a fault takes time to clear."""
+
+
+class State(StrEnum):
+    """Whether a port forward is working."""
+
+    SERVED = "served"
+    PENDING = "pending"
+    DOWN = "down"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """A port forward's state and the reasons for it. `faults` are the (host, fault) pairs that concern its pool."""
+
+    state: State
+    reasons: tuple[str, ...] = ()
+    owner: str | None = None
+    standby: str | None = None
+    faults: tuple[tuple[str, Json], ...] = ()
+    service_failing: bool = False
+
+
+def find(status: Json, name: str) -> Json | None:
+    """Return the status of the pool with this name, if it exists."""
+    return next((pool for pool in status["pools"] if pool["name"] == name), None)
+
+
+def outcome(status: Json, spec: PoolSpec) -> Outcome:
+    """Determine from the site's status whether the pool's port forward works. Other pools' faults are ignored."""
+    pool, stated = find(status, spec.name), {"port_mappings": spec.port_mappings, "forwards": spec.forwards}
+    if pool is None or any(pool.get(key, []) != list(map(asdict, rules)) for key, rules in stated.items()):
+        return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
+    edges, gateways = (list(_hosts(status[role], spec)) for role in ("edges", "gateways"))
+    judged = verdict(status | {"pools": [pool], "edges": edges, "gateways": gateways})
+    faults = tuple((host["name"], fault) for host in (*edges, *gateways) for fault in host["faults"])
+    check = pool.get("health_check", Probe.UNKNOWN if spec.checked else Probe.PASSING)
+    on_path = {pool["owner"], *(edge["name"] for edge in edges)}
+    if check == Probe.FAILING or any(h in on_path and (f["certain"] or f["kind"] == "dropped") for h, f in faults):
+        state = State.DOWN
+    else:
+        confirmed = check == Probe.PASSING and all(edge["agent"] == "fresh" for edge in edges)
+        state = State.SERVED if confirmed and judged["word"] in (Word.OK, Word.DEGRADED) else State.PENDING
+    reasons = tuple(judged["reasons"]) or (() if state is State.SERVED else (judged["text"],))
+    return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING)
+
+
+def _hosts(hosts: list[Json], spec: PoolSpec) -> Iterator[Json]:
+    for host in hosts:
+        if host["group"] == spec.gateway_ref:
+            own = [x for x in host["faults"] if blocks(PathFault("", "", tuple(x["prefixes"])), spec.addresses)]
+            yield host | {"faults": own}
+
+
+def polls(env: Environment, config: Path | None, wait_s: float) -> Iterator[Json]:
+    """Yield the site's status every POLL_S for `wait_s`. Raises CliError if it is unavailable at the end."""
+    until_s = env.clock.now() + wait_s
+    while True:
+        try:
+            yield status_now(env, None, config, None)
+        except CliError as error:
+            if error.code != Exit.UNREACHABLE or env.clock.now() >= until_s:
+                text = "the manifest folder is up to date, but the result is unknown; 'bgplb status' will show it"
+                raise CliError(error.code, f"{error}\n{text}") from error
+        if env.clock.now() >= until_s:
+            return
+        asyncio.run(env.clock.sleep(POLL_S))
+
+
+def await_outcome(env: Environment, config: Path | None, spec: PoolSpec, wait_s: float) -> Outcome:
+    """Wait until the pool is served or clearly down, or `wait_s` has passed."""
+    print("waiting for the edge and the health check", file=sys.stderr, flush=True)
+    last, since_s = Outcome(State.PENDING), env.clock.now()
+    for status in polls(env, config, wait_s):
+        before, last = last, outcome(status, spec)
+        starting = last.state is State.SERVED and any(each.endswith("probes not settled") for each in last.reasons)
+        if starting or last.state is State.PENDING or last.state is not before.state:
+            since_s = env.clock.now()
+        if (last.state is State.SERVED and not last.reasons) or env.clock.now() - since_s >= SETTLE_S:
+            break
+    return last
+
+
+def check_text(spec: PoolSpec, forward: Forward) -> str:
+    """Describe what a port forward's health check tests, such as "a TCP connect to the port"."""
+    ports = "the port" if len(forward.ports) == 1 else "the first port" if forward.check == FIRST_PORT else "every port"
+    if forward.check == HOST:
+        return "only that the host is up"
+    if forward.protocol == "tcp":
+        path = spec.health_check.path if spec.health_check else ""
+        return f"a TCP connect to {ports}" + (f", and GET {path}" if path else "")
+    if forward.udp_request:
+        return f"a reply from {ports}"
+    return f"only that the host is up, and no ICMP error from {ports.replace('every', 'any')}"

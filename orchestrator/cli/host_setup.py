@@ -1,0 +1,144 @@
+"""Steps that `init`, `join` and the commands around them share."""
+
+import fcntl
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from orchestrator.cli.environment import DEFAULT_FILES, CliError, Environment, Exit, silence_grpc
+
+if TYPE_CHECKING:
+    from orchestrator.site.firewall import Opening
+    from orchestrator.site.server import Server
+
+DISTRIBUTE_MANIFESTS = (
+    "the other orchestrators need the changed manifests: run 'bgplb site apply /etc/bgplb/site/site.yaml', "
+    "then 'bgplb site join' on each of them"
+)
+OpenFirewallOption = Annotated[
+    bool, typer.Option("--open-firewall", help="Add the firewall rules that this host needs, instead of printing them.")
+]
+
+
+@contextmanager
+def as_root(env: Environment) -> Iterator[None]:
+    """Require root, use a umask that lets the services read new folders, and turn expected failures into CliError."""
+    if not env.is_root():
+        raise CliError(Exit.PREREQUISITE, "only root may run this command: use sudo")
+    silence_grpc()
+    from dataplane.errors import DataplaneError, ProgramMissing
+    from orchestrator.config.problems import ConfigError
+    from orchestrator.daemon.instance import InstanceError
+    from orchestrator.site.install import Foreign
+    from orchestrator.site.join.protocol import Denied, Unreachable
+    from orchestrator.store.port import StoreError
+
+    umask = os.umask(0o022)
+    try:
+        yield
+    except ConfigError as error:
+        raise CliError(Exit.BAD_INPUT, str(error)) from error
+    except (Denied, Foreign, InstanceError) as error:
+        raise CliError(Exit.REFUSED, str(error)) from error
+    except (Unreachable, StoreError) as error:
+        raise CliError(Exit.UNREACHABLE, str(error)) from error
+    except ProgramMissing as error:
+        raise CliError(Exit.PREREQUISITE, str(error)) from error
+    except (DataplaneError, OSError) as error:
+        text = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else str(error)
+        raise CliError(Exit.CHECK_FAILED, f"{text}; correct that and run this again") from error
+    finally:
+        os.umask(umask)
+
+
+@contextmanager
+def exclusive(env: Environment) -> Iterator[None]:
+    """Create the configuration directory, and wait until no other setup command is changing it."""
+    env.etc.mkdir(exist_ok=True)
+    descriptor = os.open(env.etc, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def today(env: Environment) -> datetime:
+    """Return the current time in UTC."""
+    return datetime.fromtimestamp(env.wall_ms() / 1000, UTC)
+
+
+def require_server(env: Environment) -> "Server":
+    """Return this server's settings. Raises CliError on any other host."""
+    from orchestrator.site.server import read_server
+
+    if (server := read_server(env.etc)) is None:
+        raise CliError(Exit.NOT_FOUND, "this host is not a server: run this where you ran 'bgplb init'")
+    return server
+
+
+def require_unconfigured(env: Environment) -> None:
+    """Raise CliError if this host already belongs to a site."""
+    from orchestrator.site.install import RECORD
+    from orchestrator.site.join.membership import FILE
+    from orchestrator.site.server import SITE_FILE
+
+    for name in (*DEFAULT_FILES, FILE, SITE_FILE):
+        if (env.etc / name).exists():
+            fix = "run 'bgplb reset'" if (env.etc / RECORD).exists() else f"move {env.etc} away"
+            raise CliError(Exit.REFUSED, f"this host already belongs to a site ({env.etc / name}); to leave it, {fix}")
+
+
+def host_name(given: str | None) -> str:
+    """Return the value of --name, or else the short host name as a DNS label. Raises CliError if it is invalid."""
+    from orchestrator.site.join.protocol import MAX_NAME, NAME_RULE, is_name
+
+    short = re.sub(r"[^a-z0-9]+", "-", os.uname().nodename.partition(".")[0].lower())[:MAX_NAME].strip("-")
+    if not is_name(name := short if given is None else given):
+        raise CliError(Exit.BAD_INPUT, f"--name {name!r}: must be {NAME_RULE}")
+    return name
+
+
+def unicast(option: str, text: str, *, local: bool = False) -> str:
+    """Return an option's IP address in canonical form; with `local` an interface must have it. Raises CliError."""
+    from orchestrator.site.local_network import addresses
+
+    try:
+        ip = ip_address(text)
+    except ValueError:
+        raise CliError(Exit.BAD_INPUT, f"{option} {text!r}: must be an IPv4 or IPv6 address") from None
+    if ip.is_loopback or ip.is_multicast or ip.is_unspecified or ip.is_link_local:
+        raise CliError(Exit.BAD_INPUT, f"{option} {text!r}: must be a unicast address that other hosts can reach")
+    if local and str(ip) not in addresses():
+        raise CliError(Exit.BAD_INPUT, f"{option} {text!r}: must be an address on an interface of this host")
+    return str(ip)
+
+
+def check_firewall(env: Environment, openings: "Sequence[Opening]", *, add: bool) -> bool:
+    """Print the firewall rules that this host lacks or, with `add`, add them. Returns False if any remain missing."""
+    import asyncio
+
+    from orchestrator.site import firewall, systemd
+
+    rules = firewall.needed(asyncio.run(firewall.listing()), openings)
+    commands = [f"    {rule}" for rule in rules]
+    if rules and not add:
+        print("\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:")
+        print(*commands, sep="\n")
+        if not all(rule.persistent for rule in rules):
+            print("A reboot clears nft and iptables rules, so also add them to your firewall's configuration.")
+        return False
+    if rules:
+        asyncio.run(firewall.add(env.etc, rules))
+        print("firewall rules added:", *commands, sep="\n", flush=True)
+    if add and (unit := firewall.boot_unit(env.etc)):
+        asyncio.run(systemd.install_units({systemd.FIREWALL_SERVICE: unit}))
+        asyncio.run(systemd.systemctl("enable", "--quiet", systemd.FIREWALL_SERVICE))
+        print(f"{systemd.FIREWALL_SERVICE} restores the added rules at each boot")
+    return True

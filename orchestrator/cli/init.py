@@ -1,0 +1,249 @@
+"""`bgplb init`: make this host the server of a new site, with etcd, an orchestrator, the edge and the join endpoint."""
+
+import asyncio
+import errno
+import os
+import pwd
+import shutil
+import socket
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from orchestrator.cli import host_setup, site, site_join
+from orchestrator.cli.environment import CliError, Environment, Exit, environment
+from orchestrator.cli.etcd_site import await_member
+from orchestrator.cli.host_setup import OpenFirewallOption, unicast
+from orchestrator.cli.token import DEFAULT_TTL, join_command, parse_ttl
+
+if TYPE_CHECKING:
+    from orchestrator.doctor.finding import Finding
+    from orchestrator.site.description import Decider
+    from orchestrator.site.firewall import Opening
+    from orchestrator.site.server import Server
+
+GATEWAY_PORTS = 8
+"""WireGuard ports are opened in blocks of this size, so that most joins need no new rule."""
+
+
+def init(
+    ctx: typer.Context,
+    address: Annotated[
+        str | None,
+        typer.Option(metavar="HOST", help="Public IP address or host name. Default: the address of the default route."),
+    ] = None,
+    local_address: Annotated[
+        str | None,
+        typer.Option(
+            metavar="IP", help="Behind 1:1 NAT: the address on this host. Default: that of the default route."
+        ),
+    ] = None,
+    name: Annotated[
+        str | None, typer.Option("--name", metavar="NAME", help="Name of this server. Default: the host name.")
+    ] = None,
+    port: Annotated[
+        int | None,
+        typer.Option("--port", metavar="PORT", min=1, max=65535, help="TCP port for joining. Default: 7443."),
+    ] = None,
+    open_firewall: OpenFirewallOption = False,
+) -> None:
+    """Make this host the server of a new site, and print the command that joins a gateway.
+
+    It starts etcd, an orchestrator and the edge. You may edit /etc/bgplb/site/site.yaml and the manifests in
+    /etc/bgplb/manifests. Running it again applies site.yaml, completes an interrupted run and prints a new token.
+    'bgplb reset' undoes it.
+
+    \b
+    Examples:
+      bgplb init --open-firewall
+      bgplb init --address edge.example.net
+    """
+    env = environment(ctx)
+    with host_setup.as_root(env):
+        from dataplane.host import atomic_file
+        from orchestrator.site.description import JOIN_PORT, Join
+        from orchestrator.site.install import RECORD
+        from orchestrator.site.server import SITE_FILE, read_server, site_text
+
+        address, text = address and _endpoint(address), ""
+        if (server := read_server(env.etc)) is None:
+            host = _describe_host(name, address, local_address)
+            host_setup.require_unconfigured(env)
+            text = site_text(host, Join(host=host.name, port=port or JOIN_PORT))
+        else:
+            _check_unchanged(server, name, address, local_address, port)
+        join_port = server.port if server else port or JOIN_PORT
+        etcd_is_ours = server is not None and (env.etc / RECORD).exists()
+        units = asyncio.run(_check_host(env, None if etcd_is_ours else join_port))
+        with host_setup.exclusive(env):
+            if not (file := env.etc / SITE_FILE).exists():
+                file.parent.mkdir(exist_ok=True)
+                atomic_file.write(file, text.encode(), mode=0o644)
+            server = host_setup.require_server(env)
+            _set_up(env, server, units)
+            openings = _openings(server)
+            host_setup.check_firewall(env, openings, add=open_firewall)
+        public = ", ".join(f"{each.protocol.upper()} {each.ports('-')}" for each in openings if not each.in_tunnel)
+        print(f"\n{server.name} is running at {server.endpoint}. A provider's firewall must allow {public}.")
+        command = join_command(env, parse_ttl(DEFAULT_TTL)) + (" --open-firewall" if open_firewall else "")
+        print(f"Run this on each gateway within {DEFAULT_TTL}:\n\n    {command}")
+
+
+def _endpoint(address: str) -> str:
+    """Return the value of --address in canonical form."""
+    from pydantic import TypeAdapter
+
+    from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
+
+    with suppress(ValueError):
+        return unicast("--address", str(ip_address(address)))
+    try:
+        return TypeAdapter(Endpoint).validate_python(address.lower())
+    except ValueError:
+        raise CliError(Exit.BAD_INPUT, f"--address {address!r}: must be {ENDPOINT_RULE}") from None
+
+
+def _describe_host(name: str | None, public: str | None, local: str | None) -> "Decider":
+    """Build this host's entry for site.yaml, taking omitted options from its host name, interfaces and routes."""
+    from dataplane.nft.firewall import is_private
+    from fsm.overlap import span
+    from orchestrator.config.sections import NAME_RULE
+    from orchestrator.site.description import Decider
+    from orchestrator.site.local_network import INTERNET, addresses, uplink
+
+    if "." in (name := host_setup.host_name(name)):
+        raise CliError(Exit.BAD_INPUT, f"--name {name!r}: must be {NAME_RULE}")
+    try:
+        found = {ip_address(each[4][0]) for each in socket.getaddrinfo(public, None)} if public else set()
+    except socket.gaierror as error:
+        raise CliError(Exit.BAD_INPUT, f"--address {public!r}: {error.strerror}; create its DNS record") from error
+    version = min((ip.version for ip in found), default=4)
+    own = sorted(addresses() & {str(ip) for ip in found if ip.version == version and not ip.is_loopback})
+    if local is not None:
+        local = unicast("--local-address", local, local=True)
+    elif own:
+        local = own[0]
+    elif route := asyncio.run(uplink(INTERNET[version], INTERNET[6])):
+        local = route.address
+    else:
+        raise CliError(Exit.PREREQUISITE, "this host has no default route; give its address with --local-address")
+    if public is None and is_private(span(local)):
+        fix = f"behind 1:1 NAT, give the public one with --address; if gateways reach it, use --address {local}"
+        raise CliError(Exit.BAD_INPUT, f"this host's address {local} is private: {fix}")
+    return Decider(name=name, address=local, endpoint=None if public == local else public)
+
+
+def _check_unchanged(server: "Server", *given: object) -> None:
+    """Refuse options that differ from the first run's, because certificates and gateways depend on those."""
+    before = {"name": server.name, "address": server.endpoint, "local-address": server.address, "port": server.port}
+    for (option, old), new in zip(before.items(), given, strict=True):
+        if new not in (None, old):
+            text = f"--{option} {new!r}: this server was set up with {old}; to start over, run 'bgplb reset'"
+            raise CliError(Exit.REFUSED, text)
+
+
+async def _check_host(env: Environment, new_port: int | None) -> dict[str, str]:
+    """Check the prerequisites and return the unit files to install. `new_port` is the join port on a first run."""
+    from orchestrator.site import preflight, systemd
+    from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT
+    from orchestrator.site.host_bundle import UNITS
+
+    preflight.check_programs()
+    if await systemd.show("etcd", "LoadState") != "loaded":
+        raise CliError(Exit.PREREQUISITE, "etcd.service is missing or masked: install the package etcd-server")
+    if new_port is not None:
+        fix = "nothing was changed. To use your own etcd, see 'Manual setup' in docs/install.md"
+        if why := await preflight.etcd_in_use(env.clock):
+            raise CliError(Exit.REFUSED, f"this host's etcd is in use: {why}; {fix}")
+        if await systemd.show("etcd", "ActiveState") != "active" and any(map(_in_use, (CLIENT_PORT, PEER_PORT))):
+            raise CliError(Exit.REFUSED, f"another program uses etcd's TCP port {CLIENT_PORT} or {PEER_PORT}; {fix}")
+        if new_port in (CLIENT_PORT, PEER_PORT) or _in_use(new_port):
+            raise CliError(Exit.REFUSED, f"TCP port {new_port} is in use; choose another with --port")
+    own = systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE
+    return await systemd.missing_units((*UNITS["orchestrator"], *UNITS["edge-agent"], *own))
+
+
+def _in_use(port: int) -> bool:
+    try:
+        socket.create_server(("", port)).close()
+    except OSError as error:
+        return error.errno == errno.EADDRINUSE
+    return False
+
+
+def _set_up(env: Environment, server: "Server", units: dict[str, str]) -> None:
+    """Generate and install the server's certificates and configuration, and start its services.
+
+    These include the HTTPS endpoint at which gateways join, and the certificate renewal timer.
+    """
+    from dataplane.host import atomic_file
+    from orchestrator.site import systemd
+    from orchestrator.site.gateway_lists import valid_manifests
+    from orchestrator.site.generate import read
+    from orchestrator.site.server import GROUP_FILE, RECORDS, SITE_FILE, group_text
+    from orchestrator.store.connect import UNIT_USER
+
+    file, records, group = env.etc / SITE_FILE, env.etc / RECORDS, env.etc / GROUP_FILE
+    asyncio.run(systemd.create_users(UNIT_USER, systemd.JOIN_USER))
+    server.manifests.mkdir(exist_ok=True)
+    shutil.chown(server.manifests, group=systemd.JOIN_USER)
+    server.manifests.chmod(0o775)
+    if not group.exists() and not (records.exists() and valid_manifests(server.manifests).edge_gateways):
+        atomic_file.write(group, group_text(server).encode(), mode=0o644)
+    records.mkdir(mode=0o700, exist_ok=True)
+    for path in (records, *records.iterdir()):
+        os.chown(path, *pwd.getpwnam(systemd.JOIN_USER)[2:4], follow_symlinks=False)
+    plan = read(file)
+    site.generate(plan, file, local=server.name)
+    listen = f"[Socket]\nListenStream=\nListenStream={server.port}\n"
+    asyncio.run(systemd.install_units(units | {f"{systemd.JOIN_SOCKET}.d/{systemd.DROP_IN}": listen}))
+    machine = plan.machine(server.name, "orchestrator", file.parent / "pki")
+    site_join.install_and_start(env, machine)
+    if step := await_member(env, machine):
+        raise CliError(Exit.UNREACHABLE, f"etcd has no quorum; next: {step}")
+    site_join.wait_until_healthy(env, server.name, lambda: _unready(env))
+    if step := site.update_etcd(env, plan, file):
+        print(f"next: {step}")
+    asyncio.run(_start_endpoint(env, server))
+
+
+def _unready(env: Environment) -> "list[Finding]":
+    """Return a failed check if etcd, the leader or the edge agent is not up yet. Ignores pools and the firewall."""
+    from orchestrator.cli.status import status_now
+    from orchestrator.doctor.finding import fail
+
+    try:
+        status = status_now(env, None, None, None)
+    except CliError:
+        return [fail("etcd", "etcd does not answer yet", "journalctl -u etcd shows why")]
+    if not status.get("leader"):
+        return [fail("orchestrator", "no orchestrator leads yet", "journalctl -u bgplb-orchestrator shows why")]
+    if not any(edge["agent"] == "fresh" for edge in status["edges"]):
+        return [fail("edge", "the edge agent has not registered yet", "journalctl -u bgplb-edge-agent shows why")]
+    return []
+
+
+async def _start_endpoint(env: Environment, server: "Server") -> None:
+    from orchestrator.cli.token import ca_pin
+    from orchestrator.site.join.client import Client
+    from orchestrator.site.systemd import JOIN_SERVICE, JOIN_SOCKET, RENEW_TIMER, systemctl
+
+    await systemctl("stop", JOIN_SOCKET, JOIN_SERVICE)  # site.yaml may have a new port
+    await systemctl("enable", "--quiet", "--now", JOIN_SOCKET, RENEW_TIMER)
+    await Client(server.address, server.port).fetch_ca(ca_pin(env))
+
+
+def _openings(server: "Server") -> "list[Opening]":
+    from orchestrator.site.etcd.settings import CLIENT_PORT
+    from orchestrator.site.firewall import BFD, BGP, Opening
+    from orchestrator.site.gateway_lists import valid_manifests
+
+    version = ip_address(server.address).version
+    tunnels = [
+        Opening("udp", group.port_base, (len(group.gateways) // GATEWAY_PORTS + 1) * GATEWAY_PORTS, version=version)
+        for group in valid_manifests(server.manifests).edge_gateways
+        if group.name == server.group
+    ]
+    return [*(Opening("tcp", port, version=version) for port in (server.port, CLIENT_PORT)), *tunnels, BGP, BFD]

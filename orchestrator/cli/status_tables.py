@@ -1,0 +1,162 @@
+"""Renders `bgplb status` as text: the verdict, then pools, gateways and daemons."""
+
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from fsm.listing import few
+from orchestrator.cli.output import age, ago, edge_texts, headline, table
+from orchestrator.status.history import reason
+from orchestrator.status.units import duration
+
+Json = dict[str, Any]
+REASONS = 12
+"""Maximum number of reasons shown. `-o wide`, JSON and YAML show all."""
+
+
+def show(found: Json, now_ms: int, *, wide: bool) -> None:
+    """Print a status as tables. `now_ms` is the wall time, used to show ages."""
+    _verdict(found, wide=wide)
+    print()
+    _pools(found["pools"], now_ms, wide=wide)
+    print()
+    _gateways(found["gateways"], wide=wide)
+    print()
+    if wide:
+        edges = [[edge[key] for key in ("name", "agent", "bird", "highest_epoch")] for edge in found["edges"]]
+        table(["EDGE", "AGENT", "BIRD", "HIGHEST EPOCH"], edges, "no edges")
+        print()
+        _tunnels(found["edges"])
+    _members(found)
+
+
+def _verdict(found: Json, *, wide: bool) -> None:
+    verdict = found["verdict"]
+    headline(verdict["word"], verdict["text"])
+    _lines([found["instead"]] if "instead" in found else [])
+    reasons = verdict["reasons"] if wide else verdict["reasons"][:REASONS]
+    _lines(reasons)
+    if left := len(verdict["reasons"]) - len(reasons):
+        _lines([f"and {left} more: 'bgplb status -o wide'"])
+
+
+def _lines(texts: Iterable[str]) -> None:
+    """Print indented lines, word-wrapped only on a terminal."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
+    for text in texts:
+        print(textwrap.fill(text, width, initial_indent="  ", subsequent_indent="    ") if width > 20 else f"  {text}")
+
+
+def _pools(pools: Sequence[Json], now_ms: int, *, wide: bool) -> None:
+    columns = ["POOL", "STATE", "OWNER", "STANDBY", "LAST MOVE"]
+    if wide:
+        columns[4:4] = ["EPOCH", "PREFIXES", "EDGES"]
+        columns += ["FROM", "CAUSE", "SUPERSEDED PLAN"]
+    rows = []
+    for pool in pools:
+        row = [pool["name"], pool["state"], pool["owner"], pool["standby"] or "none"]
+        if wide:
+            row += [pool["epoch"], pool["prefixes"], edge_texts(pool["edges"])]
+        row.append(move_text(pool["last_move"], now_ms))
+        if wide:
+            move = pool["last_move"] or {}
+            row += [move.get("from"), reason(move.get("cause", ""), move.get("evidence", {}))]
+            row.append(plan_text(pool["superseded"]))
+        rows.append(row)
+    table(columns, rows, "no pools")
+
+
+def _gateways(gateways: Sequence[Json], *, wide: bool) -> None:
+    columns = ["GATEWAY", "READY", "AGENT", "SESSION", "PROBE", "CARRIES"]
+    if wide:
+        columns += ["GROUP", "HEALTH", "WHY NOT READY"]
+    rows = []
+    for gateway in gateways:
+        row = [gateway[key] for key in ("name", "ready", "agent", "session", "probe")]
+        row.append(gateway["carries"] if wide else _carried(gateway))
+        rows.append(row + ([gateway[key] for key in ("group", "judgement", "not_ready")] if wide else []))
+    table(columns, rows, "no gateways")
+
+
+def _tunnels(edges: Sequence[Json]) -> None:
+    rows = [
+        [
+            f"{edge['name']} to {gateway}",
+            *(
+                f"{path[key]:.1f} {unit}"
+                for key, unit in (("rtt_ms", "ms"), ("jitter_ms", "ms"), ("loss_percent", "%"))
+            ),
+            edge["gateways"].get(gateway, {}).get("congested", False),
+        ]
+        for edge in edges
+        for gateway, path in edge.get("paths", {}).items()
+    ]
+    if rows:
+        table(["TUNNEL", "RTT", "JITTER", "LOSS", "CONGESTED"], rows, "")
+        print()
+
+
+def _carried(gateway: Json) -> str:
+    out = "drained" if gateway["drained"] else "shutting down" if gateway["leaving"] else ""
+    names = gateway["carries"]
+    carried = f"{len(names)} pools" if len(names) > 2 else ", ".join(names)
+    return ", ".join(filter(None, (out, carried)))
+
+
+def _members(found: Json) -> None:
+    """Print a status line each for orchestrators, etcd members, edges, certificates, egress and the data's age."""
+    if "orchestrators" in found:
+        leader = f"leader {found['leader']['name']}" if found["leader"] else "no leader"
+        _count("orchestrators", found["orchestrators"], leader)
+    if "etcd" in found:
+        silent, members = found["etcd"]["silent"], found["etcd"]["members"]
+        lost = f"; {few(silent)} unreachable" if silent else ""
+        print(f"{'etcd':<15}{members - len(silent)} of {members}{lost}")
+    if "machine" not in found:
+        _count("edges", found["edges"], "")
+        _certificates(found.get("agents", []))
+        _tenants(found.get("tenants", {}))
+        store = found["store"]
+        print(f"{'store':<15}revision {store['revision']}, seen {age(store['age_ms'])} ago")
+
+
+def _tenants(tenants: Json) -> None:
+    """Print how many egress policies are active, if any exist."""
+    if count := tenants.get("policies", 0):
+        out = tenants.get("served", count - len(tenants["no_way_out"]) - len(tenants["no_node"]))
+        print(f"{'egress':<15}{out} of {count} policies active")
+
+
+def _certificates(agents: Sequence[Json]) -> None:
+    """Print the earliest expiry of the daemons' etcd certificates."""
+    ends = [(agent["certificate_ends"], agent["name"]) for agent in agents if agent["certificate_ends"]]
+    if ends:
+        first, name = min(ends)
+        print(f"{'certificates':<15}next expiry {first[:10]} ({name})")
+
+
+def _count(what: str, agents: Sequence[Json], more: str) -> None:
+    silent = [agent["name"] for agent in agents if agent["agent"] != "fresh"]
+    notes = [f"{few(silent)} not reporting"] if silent else []
+    rest = "".join(f"; {text}" for text in [*notes, *filter(None, [more])])
+    print(f"{what:<15}{len(agents) - len(silent)} of {len(agents)}{rest}")
+
+
+def move_text(move: Json | None, now_ms: int) -> str:
+    """Format a pool's last move for the status table: how long ago it began, and the estimated outage."""
+    if not move:
+        return ""
+    when = ago(now_ms - move["started_ms"]) if move.get("started_ms") else "by the edge's plan"
+    return f"{when}, outage ~{duration(move['outage_estimate_ms'])}" if "outage_estimate_ms" in move else when
+
+
+def plan_text(plan: Json | None) -> str:
+    """Format an outdated failover as "EPOCH for GATEWAY by EDGE, superseded by EPOCH"; empty if `plan` is None.
+
+    `plan` is a prepared failover that an edge carried out after the leader had issued a higher fencing epoch.
+    """
+    if not plan:
+        return ""
+    return f"{plan['epoch']} for {plan['target']} by {plan['edge']}, superseded by {plan['by_epoch']}"

@@ -1,0 +1,131 @@
+"""`bgplb token`: create, list and revoke the tokens with which gateways join."""
+
+import re
+import secrets
+import shlex
+from datetime import timedelta
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from orchestrator.cli.environment import CliError, Environment, Exit, environment
+from orchestrator.cli.host_setup import as_root, host_name, require_server, today
+from orchestrator.cli.output import Format, structured, table
+
+if TYPE_CHECKING:
+    from orchestrator.site.join.registry import Registry
+
+DEFAULT_TTL, MAX_TTL = "24h", timedelta(days=365)
+
+app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Create, list and revoke join tokens.")
+
+
+@app.command()
+def create(
+    ctx: typer.Context,
+    ttl: Annotated[str, typer.Option(metavar="DURATION", help="Lifetime, such as 90s, 30m, 24h or 7d.")] = DEFAULT_TTL,
+    uses: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Number of gateways that may use it. Default: any.")
+    ] = None,
+    name: Annotated[
+        str | None, typer.Option("--name", metavar="NAME", help="Admit only a gateway of this name.")
+    ] = None,
+) -> None:
+    """Create a token, and print the join command with it. The server keeps only its digest.
+
+    \b
+    Example:
+      bgplb token create --ttl 30m --uses 1
+    """
+    env = environment(ctx)
+    with as_root(env):
+        print(join_command(env, parse_ttl(ttl), uses or 0, "" if name is None else host_name(name)))
+
+
+@app.command("list")
+def list_tokens(
+    ctx: typer.Context,
+    output: Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json or yaml.")] = (
+        Format.TABLE
+    ),
+) -> None:
+    """List the tokens, and the gateways that have used them.
+
+    \b
+    Example:
+      bgplb token list
+    """
+    env = environment(ctx)
+    with as_root(env):
+        rows = [
+            {
+                "id": id_,
+                "state": each.state(today(env)),
+                "expires": f"{each.expires:%Y-%m-%dT%H:%M:%SZ}",
+                "max_uses": each.uses or None,
+                "name": each.name or None,
+                "used_by": each.used_by,
+            }
+            for id_, each in _registry(env).read().tokens.items()
+        ]
+    if not structured({"tokens": rows}, output):
+        table(["ID", "STATE", "EXPIRES", "MAX USES", "NAME", "USED BY"], [[*row.values()] for row in rows], "no tokens")
+
+
+@app.command()
+def revoke(
+    ctx: typer.Context, token: Annotated[str, typer.Argument(metavar="ID", help="A token's ID, or the whole token.")]
+) -> None:
+    """Revoke a token. Gateways that have used it stay; 'bgplb gateway remove' removes them.
+
+    \b
+    Example:
+      bgplb token revoke 3f9c21ab
+    """
+    env, id_ = environment(ctx), token.partition(".")[0]
+    with as_root(env), (registry := _registry(env)).locked() as records:
+        if id_ not in records.tokens:
+            raise CliError(Exit.NOT_FOUND, f"no token has the ID {id_[:9]!r}; 'bgplb token list' shows the IDs")
+        records.tokens[id_].revoked = True
+        registry.save(records)
+    print(f"token {id_} revoked")
+
+
+def parse_ttl(text: str) -> timedelta:
+    """Parse the value of --ttl. Raises CliError."""
+    if found := re.fullmatch(r"([1-9][0-9]{0,7})([smhd])", text):
+        ttl = timedelta(seconds=int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]])
+        if ttl <= MAX_TTL:
+            return ttl
+    raise CliError(Exit.BAD_INPUT, f"--ttl {text!r}: must be 1s to {MAX_TTL.days}d, in whole s, m, h or d")
+
+
+def ca_pin(env: Environment) -> str:
+    """Return the digest by which tokens pin this site's CA."""
+    from cryptography.x509 import load_pem_x509_certificate
+
+    from orchestrator.site.join.protocol import pin_of
+
+    return pin_of(load_pem_x509_certificate((env.etc / "ca.pem").read_bytes()))
+
+
+def join_command(env: Environment, ttl: timedelta, uses: int = 0, name: str = "") -> str:
+    """Record a new token and return the command line that uses it."""
+    from orchestrator.site.join.client import Client
+    from orchestrator.site.join.protocol import Token
+
+    server, registry = require_server(env), _registry(env)
+    token = Token(secrets.token_hex(4), secrets.token_hex(16), ca_pin(env))
+    with registry.locked() as records:
+        records.add_token(token, today(env), ttl, uses, name)
+        registry.save(records)
+    words = ["bgplb", "join", str(Client(server.endpoint, server.port)), "--token", token.text()]
+    return shlex.join([*words, "--name", name] if name else words)
+
+
+def _registry(env: Environment) -> "Registry":
+    from orchestrator.site.join.registry import Registry
+    from orchestrator.site.server import RECORDS
+
+    require_server(env)
+    return Registry(env.etc / RECORDS)

@@ -1,0 +1,1 @@
+"""`bgplb verify`: acceptance tests of a pool's data path and failover."""

@@ -1,0 +1,70 @@
+"""Chooses what `bgplb verify failover` tests, and where its connections start."""
+
+from contextlib import ExitStack, closing
+from ipaddress import ip_address
+
+import typer
+
+from dataplane.errors import KernelRefused
+from dataplane.host.namespace import entered
+from dataplane.model import ALIAS_PREFIX
+from dataplane.rtnetlink.reader import RtnetlinkReader
+from fsm.listing import few
+from orchestrator.cli.environment import CliError, Exit
+from orchestrator.cli.verify.drill import Json, Knocks, knocking
+
+Service = tuple[str, int]
+"""A TCP address and port. The unspecified address stands for the edge's own."""
+
+
+def default_pools(pools: list[Json]) -> list[Json]:
+    """Return the pools to test if none is named: those of `bgplb expose`, or the only one."""
+    if not pools:
+        raise CliError(Exit.NOT_FOUND, "there is no pool to test; publish a service with 'bgplb expose'")
+    exposed = [pool for pool in pools if pool.get("forwards")]
+    if not exposed and len(pools) > 1:
+        raise typer.BadParameter(f"name the pool to test: {few([pool['name'] for pool in pools])}")
+    return exposed or pools
+
+
+def exposed_service(pool: Json) -> Service | None:
+    """Return the public (address, port) of the pool's first TCP port forward, or None.
+
+    Forwards whose health check tests only the host are skipped, because their port may be closed.
+    """
+    for forward in pool.get("forwards", ()):
+        if forward["protocol"] != "tcp" or forward["check"] == "Host":
+            continue
+        address, port = forward["address"], forward["port"]
+        for mapping in pool.get("port_mappings", ()):
+            in_range = mapping["port"] <= port <= mapping["end_port"]
+            if in_range and (mapping["to"], mapping["protocol"]) == (address, "tcp"):
+                return mapping["address"] or ("::" if ":" in address else "0.0.0.0"), port  # noqa: S104 not bound
+        return address, port
+    return None
+
+
+def is_edge_of(pool: Json) -> bool:
+    """Return whether this host is an edge with a tunnel to the gateway that owns the pool."""
+    with closing(RtnetlinkReader(None)) as reader:
+        return any(link.alias == f"{ALIAS_PREFIX}{pool['owner']}" for link in reader.read_links().values())
+
+
+def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[Knocks, bool]:
+    """Keep opening TCP connections to the service from a network namespace on this edge, until `stack` closes.
+
+    Returns a reader of the results, and whether the packets arrive on the uplink, as a real client's do. Raises
+    CliError.
+    """
+    from dataplane.probe.uplink_client import uplink_client
+
+    target, port = ip_address(service[0]), service[1]
+    try:
+        client = stack.enter_context(uplink_client(target.version))
+    except KernelRefused as error:
+        raise CliError(Exit.PREREQUISITE, f"{error}; on an edge the test needs root and a default route") from error
+    address = client.edge_address if target.is_unspecified else str(target)
+    entry = f"on {client.uplink}" if client.uplink else "on a temporary interface"
+    print(f"{'client':<11}{client.address} -> {address} port {port}, arriving {entry}", flush=True)
+    with entered(client.namespace):
+        return stack.enter_context(knocking(address, port)), bool(client.uplink)

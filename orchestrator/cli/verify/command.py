@@ -1,0 +1,227 @@
+"""The commands `bgplb verify datapath` and `bgplb verify failover`."""
+
+import json
+import sys
+from contextlib import ExitStack, closing
+from dataclasses import asdict, replace
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from dataplane.rtnetlink.reader import RtnetlinkReader
+from fsm.listing import few
+from orchestrator.cli.environment import CliError, ConfigOption, Exit, environment
+from orchestrator.cli.main import plugin_hook
+from orchestrator.cli.status import status_now, when_well
+from orchestrator.cli.verify import clients, drill
+from orchestrator.cli.verify.datapath import ECHO, installed, table
+from orchestrator.cli.verify.reports import (
+    JsonOption,
+    KeepOption,
+    NewIdOption,
+    PictureOption,
+    check_writable,
+    out,
+    say,
+    write,
+)
+
+STANDBY_WITHIN_S = 30
+"""How long a test without arguments waits for a standby: a gateway that has just joined is not ready at once."""
+
+app = typer.Typer(
+    name="verify",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+    pretty_exceptions_enable=False,
+    help="Test a pool's traffic, or its failover.",
+)
+
+
+@app.callback()
+def verify() -> None:
+    """Group callback; the group has no options of its own."""
+
+
+PortOption = Annotated[int, typer.Option(min=1, max=65535, help="Port of the echo service.")]
+
+
+@app.command()
+def datapath(
+    address: Annotated[
+        str | None, typer.Argument(help="Address of a service. Default: one in a new lab.", show_default=False)
+    ] = None,
+    udp_port: PortOption = ECHO,
+    tcp_port: PortOption = ECHO,
+    json_file: JsonOption = None,
+    lab_id: NewIdOption = None,
+    keep: KeepOption = False,
+) -> None:
+    """Test whether TCP, UDP, fragments and large packets reach a service, and compare with the specification.
+
+    Without an address, the test runs in a new lab, with a power cut of a gateway. This takes a minute and needs root.
+
+    With an address, this host sends about 350 requests to that service, which must echo all data by TCP and UDP (RFC
+    862). Nothing is changed.
+
+    Exit code 1 if a result is worse than the specification's.
+
+    \b
+    Examples:
+      bgplb verify datapath
+      bgplb verify datapath 192.0.2.10 --tcp-port 8080
+    """
+    check_writable(json_file)
+    if address is None:
+        run_in_lab = plugin_hook("lab", "verify_datapath")
+        if run_in_lab is None:
+            raise CliError(Exit.PREREQUISITE, "the lab plug-in is not installed: give the address of an echo service")
+        rows = run_in_lab(lab_id, keep)
+    else:
+        try:
+            ip_address(address)
+        except ValueError:
+            raise typer.BadParameter(f"{address} is not an IP address") from None
+        warn_if_inside(address)
+        say(f"testing {address}; this takes a few seconds, or longer if it does not respond")
+        rows = installed(address, udp_port, tcp_port)
+    write(json_file, json.dumps({"schema": 1, "rows": [asdict(row) for row in rows]}, indent=2) + "\n")
+    out.print(table(rows))
+    if any(row.ok is False for row in rows):
+        raise typer.Exit(1)
+
+
+@app.command()
+def failover(
+    ctx: typer.Context,
+    pool: Annotated[
+        str | None,
+        typer.Argument(metavar="POOL", help="The pool to test. Default: each exposed service, or the only pool."),
+    ] = None,
+    connect: Annotated[
+        str | None,
+        typer.Option("--connect", metavar="ADDRESS:PORT", help="TCP service in the pool, to count lost connections."),
+    ] = None,
+    unplanned: Annotated[
+        bool, typer.Option("--unplanned", help="Move back by simulating a 5-second power cut of the owner.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before --unplanned.")] = False,
+    junit: Annotated[Path | None, typer.Option("--junit", metavar="FILE", help="Write a JUnit report.")] = None,
+    picture: PictureOption = None,
+    config: ConfigOption = None,
+) -> None:
+    """Test the failover of a real pool: move it to the standby and back, and count lost connections.
+
+    It needs an operator's etcd credentials. With --connect it opens a new connection every 10 ms. A planned move must
+    lose none of them.
+
+    On an edge, as root, an exposed TCP port needs no --connect. The connections come from a temporary network namespace
+    and pass the edge's firewall as if they had arrived on its uplink. On a gateway the test is partial.
+
+    With --unplanned the active gateway drops all tunnel traffic for 5 seconds, as in a power cut. With the profile
+    `fast`, clients wait about 150 ms, and open connections may break. The gateway recovers by itself, even if this
+    command dies. The test is refused if a pool of that gateway has no standby.
+
+    The pool returns to its first owner, even after Ctrl-C. Exit code 1 if a step was too slow or lost too much.
+
+    \b
+    Examples:
+      bgplb verify failover
+      bgplb verify failover web --connect 192.0.2.10:443
+      bgplb verify failover web --connect 192.0.2.10:443 --unplanned --picture drill.svg
+    """
+    check_writable(junit, picture)
+    env, steps = environment(ctx), list[drill.Step]()
+    service = _service(connect) if connect is not None else None
+    status = status_now(env, pool, config, None)
+    pools = status["pools"] if pool is not None else clients.default_pools(status["pools"])
+    names = few([each["name"] for each in pools])
+    if len(pools) > 1 and (service or picture):
+        raise typer.BadParameter(f"--connect and --picture apply to one pool; name it: {names}")
+    if unplanned and not yes:
+        typer.confirm(
+            f"The gateway that serves {names} will drop all tunnel traffic for 5 seconds. Continue?", abort=True
+        )
+    began_s, gaps = env.clock.now(), list[str]()
+
+    def show(step: drill.Step) -> None:
+        print(f"{step.name:<11}{step.text}{'' if step.ok else '   <- too slow, or too much lost'}", flush=True)
+
+    for each in pools:
+        if pool is None:
+            print(f"{'pool':<11}{each['name']}", flush=True)
+            current = partial(status_now, env, each["name"], config, None)
+            if not drill.settled(current()["pools"][0]):
+                status = when_well(env, current, STANDBY_WITHIN_S)
+                each.update(status["pools"][0])
+        with ExitStack() as stack:
+            attempts, gap = _start_client(stack, each, service, status["edges"])
+            if attempts.said is None and pool is None:
+                gap = f"no connections to {each['name']}"
+            run = drill.Drill(env, config, each["name"], attempts, show)
+            run.run(unplanned=unplanned)
+        gaps += [gap] if gap and gap not in gaps else []
+        steps += [replace(step, name=f"{run.pool} {step.name}") if len(pools) > 1 else step for step in run.steps]
+        if run.picture:
+            write(picture, run.picture)
+    took_s, good = env.clock.now() - began_s, all(step.ok for step in steps)
+    passed = f"PARTLY TESTED ({'; '.join(gaps)})" if gaps else "PASSED"
+    print(f"{passed if good else 'FAILED'} in {took_s:.0f} s", flush=True)
+    if any(map(clients.is_edge_of, pools)):
+        say("A test on the edge cannot see your provider's firewall or routing: also connect once from outside.")
+    write(junit, drill.junit(steps, took_s))
+    if not good:
+        raise typer.Exit(1)
+
+
+def _start_client(
+    stack: ExitStack, pool: drill.Json, service: clients.Service | None, edges: list[drill.Json]
+) -> tuple[drill.Knocks, str]:
+    """Keep opening TCP connections to `service` (on an edge, by default the pool's public port) until `stack` closes.
+
+    Returns a reader of the results, and a reason why real clients might fail even if these connections succeed, or "".
+    """
+    if clients.is_edge_of(pool) and (target := service or clients.exposed_service(pool)):
+        try:
+            attempts, on_uplink = clients.connect_by_uplink(stack, target)
+        except CliError:
+            if service is None:
+                raise
+        else:
+            if any(edge.get("faults") for edge in edges if edge["group"] == pool["group"]):
+                return attempts, "an edge reports a fault, see 'bgplb status'"
+            return attempts, "" if on_uplink else "not through the uplink's rules"
+    if service is None:
+        return drill.Knocks(), ""
+    return stack.enter_context(drill.knocking(*service)), "not from outside" if warn_if_inside(service[0]) else ""
+
+
+def warn_if_inside(address: str, namespace: str | None = None) -> bool:
+    """Print a warning and return True if this host is a bgplb edge or gateway.
+
+    Its connections to `address` skip part of a client's path, so a test from here can pass while no client is served.
+    """
+    with closing(RtnetlinkReader(namespace)) as reader:
+        tunnels = [link.name for link in reader.read_links().values() if link.ours and link.kind == "wireguard"]
+    if tunnels:
+        print(
+            f"warning: this machine is an edge or gateway (it has {min(tunnels)}), so its connections to {address} "
+            "skip the uplink and the forward chain: repeat the test on another machine",
+            file=sys.stderr,
+        )
+    return bool(tunnels)
+
+
+def _service(text: str) -> tuple[str, int]:
+    """Parse ADDRESS:PORT, with an IPv6 address in brackets. Raises BadParameter."""
+    host, _, port = text.rpartition(":")
+    address = host.removeprefix("[").removesuffix("]")
+    try:
+        if not 0 < int(port) < 65536:
+            raise typer.BadParameter(f"{text!r}: the port must be from 1 to 65535")
+        return str(ip_address(address)), int(port)
+    except ValueError:
+        raise typer.BadParameter(f"{text!r} must be ADDRESS:PORT, such as 192.0.2.10:443") from None

@@ -1,0 +1,80 @@
+"""Client for an echo service (RFC 862). A standalone script that uses only the standard library.
+
+Usage: `python -I -S echo_client.py tcp|udp|df ADDRESS PORT COUNT BYTES`. Requests are sent one at a time, each from a
+new port, and stop after GIVE_UP consecutive failures. Prints one line of JSON with `count` and `answered`.
+
+`df` first discovers the path MTU by sending datagrams of BYTES with Don't Fragment set. It reports that as `mtu`, and
+then sends the largest datagrams that fit.
+"""
+
+import json
+import socket
+import sys
+import time
+
+ANSWER_S = 1.0
+GIVE_UP = 3
+IP_MTU_DISCOVER, IPV6_MTU_DISCOVER, ALWAYS = 10, 23, 2  # ip(7), ipv6(7): IP_PMTUDISC_DO
+IP_MTU, IPV6_MTU = 14, 24
+UDP_HEADER, IPV4_HEADER, IPV6_HEADER = 8, 20, 40
+LEARN_S = 0.2
+"""Time to wait for an ICMP Packet Too Big."""
+
+
+def returned(address: str, port: int, kind: socket.SocketKind, data: bytes) -> bool:
+    """Return True if `data` is echoed in full. The socket is connected, so a reply from another address is ignored."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.socket(family, kind) as client:
+        client.settimeout(ANSWER_S)
+        try:
+            client.connect((address, port))
+            client.sendall(data)
+            got = client.recv(65536)
+            while kind is socket.SOCK_STREAM and 0 < len(got) < len(data):
+                more = client.recv(65536)
+                if not more:
+                    return False
+                got += more
+        except OSError:
+            return False
+    return got == data
+
+
+def path_mtu(address: str, port: int, size: int) -> int | None:
+    """Discover the path MTU with unfragmentable datagrams of `size` bytes. Returns None if no router reports one."""
+    ipv6 = ":" in address
+    level, discover, known = (41, IPV6_MTU_DISCOVER, IPV6_MTU) if ipv6 else (0, IP_MTU_DISCOVER, IP_MTU)
+    with socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.setsockopt(level, discover, ALWAYS)
+        if client.connect_ex((address, port)):  # no route
+            return None
+        for _ in range(GIVE_UP):
+            try:
+                client.send(b"d" * size)
+            except OSError:
+                return int(client.getsockopt(level, known))
+            time.sleep(LEARN_S)
+    return None
+
+
+def main() -> int:
+    """Run the test given on the command line and print the result."""
+    how, address = sys.argv[1:3]
+    port, count, size = map(int, sys.argv[3:])
+    found: dict[str, int | None] = {"count": count}
+    if how == "df":
+        found["mtu"] = path_mtu(address, port, size)
+        if found["mtu"] is not None:
+            size = found["mtu"] - UDP_HEADER - (IPV6_HEADER if ":" in address else IPV4_HEADER)
+    kind = socket.SOCK_STREAM if how == "tcp" else socket.SOCK_DGRAM
+    sent = answered = failures = 0
+    while sent < count and failures < GIVE_UP:
+        data = (b"%08d" % sent * (size // 8 + 1))[:size]
+        good = returned(address, port, kind, data)
+        sent, answered, failures = sent + 1, answered + good, 0 if good else failures + 1
+    print(json.dumps({**found, "answered": answered}))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

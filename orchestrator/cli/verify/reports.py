@@ -1,0 +1,39 @@
+"""Progress messages and result files of `bgplb verify`. The lab's commands use them too."""
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.console import Console
+
+out, err = Console(soft_wrap=True), Console(stderr=True, soft_wrap=True)
+
+JsonOption = Annotated[
+    Path | None, typer.Option("--json", help="Write all results into this file.", show_default=False)
+]
+PictureOption = Annotated[Path | None, typer.Option("--picture", help="Draw a picture into this file (SVG).")]
+NewIdOption = Annotated[
+    str | None, typer.Option("--id", help="Name of the lab. Default: a random one.", show_default=False)
+]
+KeepOption = Annotated[bool, typer.Option("--keep", help="Keep the lab afterwards.")]
+
+
+def say(line: str) -> None:
+    """Print a progress message to stderr."""
+    err.print(line, style="dim", highlight=False)
+
+
+def write(path: Path | None, text: str) -> None:
+    """Write a result file, creating its folder. Does nothing if `path` is None."""
+    if path is not None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, encoding="utf-8")
+        say(f"written: {path}")
+
+
+def check_writable(*paths: Path | None) -> None:
+    """Reject unwritable result paths before a long test starts."""
+    for path in paths:
+        if path is not None and (path.is_dir() or (path.exists() and not os.access(path, os.W_OK))):
+            raise typer.BadParameter(f"{path} can't be written")

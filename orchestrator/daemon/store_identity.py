@@ -1,0 +1,39 @@
+"""Saves etcd's cluster id, generation and revision in a daemon's state directory, to detect a replaced store.
+
+The generation is a UUID that bgplb writes to etcd when it initialises the store or accepts a restored one.
+"""
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from orchestrator.daemon.state_file import StateFileError, load, save
+from orchestrator.store.generation import Memory, Recollection
+from orchestrator.store.keys import Keys
+
+STORE_STATE = "store.json"
+
+
+def recollection(state_dir: Path, keys: Keys, ground: str, blank: Callable[[], bool] = lambda: False) -> Recollection:
+    """Return the object that detects a replaced or restored etcd cluster, with its state in `state_dir/store.json`.
+
+    Writes use a dedicated thread: a slow disk must not delay a failover, and hung DNS lookups in the default executor
+    must not delay registration. Raises StateFileError if the file is unreadable.
+    """
+    path = state_dir / STORE_STATE
+    newest = [Memory()]
+    writer = ThreadPoolExecutor(1, "memory")  # serialises writes, which outlive a cancelled task
+
+    def write() -> None:
+        save(path, newest[0])
+
+    async def remember(memory: Memory) -> str:
+        newest[0] = memory
+        try:
+            await asyncio.get_running_loop().run_in_executor(writer, write)
+        except StateFileError as error:
+            return str(error)
+        return ""
+
+    return Recollection(keys, ground, load(path, Memory, Memory()), remember, blank)

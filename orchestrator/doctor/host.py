@@ -1,0 +1,125 @@
+"""Host checks: clock, disk, installed programs and kernel prerequisites."""
+
+import ctypes
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from dataplane.errors import ProgramMissing
+from dataplane.host.programs import Program, path_of
+from dataplane.rtnetlink.netlink import Netlink
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.sections import Agent, Root
+from orchestrator.doctor.finding import Finding, fail, ok, warn
+
+UNSYNCHRONISED = 5
+"""TIME_ERROR, which adjtimex(2) returns when the clock is not synchronised."""
+LEAST_FREE = 64 * 2**20
+"""Minimum free bytes. The state is only kilobytes, but an edge cannot accept commands on a full disk."""
+ROOMY_SOCKET = 8 * 2**20
+"""Receive buffer, in bytes, that wireguard-go needs for bursts. It uses the kernel's default (docs/install.md)."""
+NEEDED: tuple[Program, ...] = ("nft", "ip", "wireguard-go")
+"""Programs that an agent starts."""
+MODULES = Path("/lib/modules")
+BIRD = ("/usr/sbin/bird", "/usr/local/sbin/bird", "/sbin/bird")
+
+
+def check_clock() -> Iterator[Finding]:
+    """Check time synchronisation. Certificates and event timestamps depend on the wall clock; failover does not."""
+    buffer = (ctypes.c_long * 64)()  # larger than struct timex; modes = 0 makes the call read-only
+    if ctypes.CDLL(None).adjtimex(ctypes.byref(buffer)) == UNSYNCHRONISED:
+        text = "the clock is not synchronised; certificates and the history depend on it"
+        yield warn("clock", text, "apt-get install systemd-timesyncd, or chrony")
+    else:
+        yield ok("clock", "synchronised")
+
+
+def check_disk(config: Root) -> Iterator[Finding]:
+    """Check that the state directory is writable, has free space and survives a reboot."""
+    existing = next(path for path in (config.state_dir, *config.state_dir.parents) if path.exists())
+    found = os.statvfs(existing)
+    free = found.f_bavail * found.f_frsize
+    if found.f_flag & os.ST_RDONLY:
+        yield fail("disk", f"{config.state_dir} can't be written", "make it writable, or change state_dir")
+    elif free < LEAST_FREE or (found.f_files and not found.f_favail):
+        yield fail("disk", f"{config.state_dir} has {free >> 20} MB free", "free up disk space")
+    elif _filesystem_type(existing) in ("tmpfs", "ramfs"):
+        text = f"{config.state_dir} is in memory: a reboot would delete the daemon's state"
+        yield fail("disk", text, "set state_dir to a folder on persistent storage")
+    else:
+        yield ok("disk", f"{config.state_dir}, {free >> 20} MB free")
+
+
+def _filesystem_type(path: Path) -> str:
+    """Return the type of the file system that contains `path`, such as "ext4" or "tmpfs"."""
+    where, kind = "", ""
+    for line in Path("/proc/self/mounts").read_text().splitlines():
+        _, folder, type_, *_ = line.split()
+        if len(folder) >= len(where) and path.resolve().is_relative_to(folder):
+            where, kind = folder, type_
+    return kind
+
+
+def check_programs(config: Agent) -> Iterator[Finding]:
+    """Check that the agent's helper programs, BIRD and a WireGuard backend are installed."""
+    missing: dict[str, str] = {}
+    for program in NEEDED:
+        try:
+            path_of(program)
+        except ProgramMissing as error:
+            missing[program] = error.package
+    if not any(map(os.path.exists, BIRD)):
+        missing["bird"] = "bird2"
+    by_kernel = config.wireguard.backend != "userspace" and kernel_has_wireguard()
+    if by_kernel or config.wireguard.backend == "kernel":
+        missing.pop("wireguard-go", None)
+    if missing:
+        yield fail("programs", f"missing: {', '.join(missing)}", f"apt-get install {' '.join(missing.values())}")
+    else:
+        yield ok("programs", "all installed")
+    if config.wireguard.backend == "kernel" and not by_kernel:
+        text = "this kernel has no WireGuard, and wireguard.backend is kernel"
+        yield fail("wireguard", text, "load the module, or set wireguard.backend to auto")
+    elif by_kernel:
+        yield ok("wireguard", "using the kernel module")
+    else:
+        yield from _userspace()
+
+
+def kernel_has_wireguard() -> bool:
+    """Return True if WireGuard is built in, loaded or available as a module. Creates no interface."""
+    modules = MODULES / os.uname().release
+    lists = (path for path in (modules / "modules.builtin", modules / "modules.dep") if path.exists())
+    return Path("/sys/module/wireguard").exists() or any("/wireguard.ko" in path.read_text() for path in lists)
+
+
+def _userspace() -> Iterator[Finding]:
+    buffer = int(Path("/proc/sys/net/core/rmem_default").read_text())
+    if buffer < ROOMY_SOCKET:
+        text = f"using wireguard-go, which may drop packets in a burst: net.core.rmem_default = {buffer}"
+        yield warn("wireguard", text, f"net.core.rmem_default = {ROOMY_SOCKET} in /etc/sysctl.d, then restart")
+    else:
+        yield ok("wireguard", "using wireguard-go")
+
+
+async def check_gateway(config: NodeAgentConfig) -> list[Finding]:
+    """Check a gateway's LAN address, LAN probe targets and default route."""
+    address, netlink = config.lan.address, Netlink()
+    try:
+        own = {each.cidr.partition("/")[0] for each in (await netlink.read(())).addresses}
+        prefixes = {route.prefix for route in await netlink.routes(config.tables.main)}
+    finally:
+        await netlink.close()
+    if address in own:
+        found = [ok("lan", f"{address} is configured")]
+    else:
+        found = [fail("lan", f"no interface has {address}", "correct lan.address in node-agent.yaml, or the interface")]
+    if not config.lan.targets:
+        text = "lan.targets is empty: a LAN failure cannot be attributed to one gateway"
+        found.append(warn("lan", text, "add a node that is always up, the same one on all gateways"))
+    if not prefixes & {"0.0.0.0/0", "::/0"}:
+        text = "no default route: the kernel's reverse path check drops all client packets"
+        found.append(fail("routes", text, "add one, any will do: ip route add default via ADDRESS"))
+    else:
+        found.append(ok("routes", "there is a default route"))
+    return found

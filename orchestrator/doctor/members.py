@@ -1,0 +1,95 @@
+"""Checks of all hosts for `bgplb doctor --all`, computed from the JSON of `bgplb status` without I/O."""
+
+from collections import Counter
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from fsm.listing import few
+from orchestrator.doctor.files import SOON_DAYS
+from orchestrator.doctor.finding import Finding, fail, ok, warn
+from orchestrator.doctor.network import path_faults
+from orchestrator.status.units import count
+from orchestrator.status.verdict import NO_EVIDENCE
+from orchestrator.store.election import ROLE
+
+Json = dict[str, Any]
+UNITS = {ROLE: "bgplb-orchestrator", "edge": "bgplb-edge-agent", "node": "bgplb-node-agent"}
+UNPROVEN = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
+RENEW = "bgplb pki renew; copy the new files to that host, no restart needed"
+
+
+def check_others(found: Json, now_ms: int) -> Iterator[Finding]:
+    """Yield site-wide findings from the status JSON: overall health, daemons, versions, manifests and tunnel MTU."""
+    verdict = found["verdict"]
+    if verdict["word"] == "OK":
+        yield ok("pools", verdict["text"])
+    faults = list(path_faults(found))
+    yield from faults
+    shown = {f"{fault.part}: {fault.text}" for fault in faults}
+    for reason in (reason for reason in verdict["reasons"] if reason not in shown):
+        probe_blocked = any(text in reason for one in found["gateways"] for text in one.get("unproven", ()))
+        probe_blocked |= reason.endswith(NO_EVIDENCE)
+        yield fail("status", reason, UNPROVEN if probe_blocked else "run 'bgplb doctor' on the host named above")
+    agents = found.get("agents", [])  # absent in the status of older daemons
+    for agent in agents:
+        yield from _agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))
+    yield from _versions(agents)
+    yield from _manifests([agent for agent in agents if agent["role"] == ROLE], (found["leader"] or {}).get("name"))
+    for edge in found["edges"]:
+        small = [name for name, seen in edge["gateways"].items() if _loses_large(seen)]
+        if small:
+            text = f"large packets from {edge['name']} to {few(small)} are lost, small ones arrive"
+            yield warn("mtu", text, "lower tunnel.mtu in the EdgeGateway, or ask the provider what it filters")
+
+
+def _agent(agent: Json, now: datetime) -> Iterator[Finding]:
+    """Check that a daemon is reporting and that its certificate is not about to expire."""
+    where, unit = f"{agent['role']} {agent['name']}", UNITS.get(agent["role"], "bgplb")
+    if agent["agent"] != "fresh":
+        yield fail(
+            where,
+            "is not reporting",
+            f"on that host: systemctl status {unit}; journalctl -u {unit} shows why it exited",
+        )
+        return
+    ends = agent["certificate_ends"]
+    left = datetime.fromisoformat(ends) - now if ends else None
+    if left is None or left > timedelta(days=SOON_DAYS):
+        until = f", certificate valid until {ends[:10]}" if ends else ""
+        yield ok(where, f"version {agent['version']}{until}")
+    elif left > timedelta(0):
+        yield warn(where, f"its certificate expires in {count(left.days, 'day')}, on {ends[:10]}", RENEW)
+    else:
+        yield fail(where, f"its certificate expired on {ends[:10]}: it cannot reconnect to etcd", RENEW)
+
+
+def _versions(agents: list[Json]) -> Iterator[Finding]:
+    """Yield a warning for each bgplb version other than the daemons' most common one (an unfinished upgrade)."""
+    versions = Counter(agent["version"] for agent in agents)
+    for version in sorted(versions.keys() - {most for most, _ in versions.most_common(1)}):
+        names = few(agent["name"] for agent in agents if agent["version"] == version)
+        text = f"{names}: {version}, most have {versions.most_common(1)[0][0]}"
+        yield warn("versions", text, "finish the upgrade: docs/operations.md")
+
+
+def _manifests(orchestrators: list[Json], leader: str | None) -> Iterator[Finding]:
+    """Check that all orchestrators have the leader's manifests. Yields nothing in Kubernetes mode."""
+    digests = {one["name"]: one["manifests"] for one in orchestrators if one["agent"] == "fresh"}
+    if not any(digests.values()):
+        return
+    invalid = [name for name, digest in digests.items() if digest is None]
+    if invalid:
+        text = f"{few(invalid)} can't use its folder: as leader it would change nothing"
+        yield fail("manifests", text, "on that host: bgplb manifests check /etc/bgplb/manifests")
+    expected = digests.get(leader or "") or Counter(filter(None, digests.values())).most_common(1)[0][0]
+    others = [name for name, digest in digests.items() if digest not in (None, expected)]
+    if others:
+        text = f"{few(others)} has different manifests from {leader or 'most'}: they take effect if it is elected"
+        yield fail("manifests", text, "copy the right folder to all orchestrators")
+    elif not invalid:
+        yield ok("manifests", f"identical on {len(digests)} of {len(digests)} orchestrators")
+
+
+def _loses_large(seen: Json) -> bool:
+    return bool(seen["probe"] == "passing" and seen["full_size"] == "failing")

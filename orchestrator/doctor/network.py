@@ -1,0 +1,110 @@
+"""Checks of a host's network set-up: packet forwarding, etcd's ports, tunnels, and programs that interfere."""
+
+import re
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from dataplane.errors import DataplaneError
+from dataplane.model import ALIAS_PREFIX
+from dataplane.nft.firewall import Firewall
+from dataplane.nft.foreign import Ours
+from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.table import Nft
+from dataplane.rtnetlink.netlink import Netlink
+from dataplane.rtnetlink.reader import RtnetlinkReader
+from dataplane.wireguard.kernel import KernelWireGuard
+from dataplane.wireguard.userspace import UserspaceWireGuard
+from orchestrator.agents.path.filters import closed_ports
+from orchestrator.agents.path.layout import Port
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.sections import Agent, Etcd
+from orchestrator.doctor.finding import Finding, fail, skipped, warn
+
+ETCD_PEER_PORT = 2380
+HANDSHAKE_VALID_S = 180
+"""WireGuard's Reject-After-Time."""
+NETWORKD_SETTINGS = ("ManageForeignRoutes", "ManageForeignRoutingPolicyRules")
+
+
+def path_faults(status: Any) -> Iterator[Finding]:
+    """Yield a finding, with its fix, for each packet forwarding fault of an edge or gateway in the status JSON."""
+    for role in ("edge", "gateway"):
+        for host in status.get(f"{role}s", ()):
+            for fault in host.get("faults", ()):
+                yield fail(f"{role} {host['name']}", fault["detail"], fault["fix"] or "see docs/firewall.md")
+
+
+async def check_etcd_ports(etcd: Etcd, namespace: str | None = None) -> list[Finding]:
+    """If this host is an etcd endpoint, check that its firewall admits etcd clients and peers."""
+    try:
+        with closing(RtnetlinkReader(namespace)) as reader:
+            own = {a.cidr.partition("/")[0] for a in reader.read_addresses(reader.read_links()) if a.device != "lo"}
+        ports = []
+        for url in map(urlsplit, etcd.endpoints):
+            if url.hostname in own and url.port:
+                where = "", url.hostname, 6 if ":" in url.hostname else 4
+                ports.append(Port("etcd clients", "tcp", url.port, *where))
+                ports += [Port("etcd peers", "tcp", ETCD_PEER_PORT, *where)] if len(etcd.endpoints) > 1 else []
+        firewall = Firewall(await Handshakes(namespace).listing() if ports else "")
+    except DataplaneError as error:
+        return [skipped("firewall", f"etcd's ports are not checked: {error}", "run as root, with nftables installed")]
+    note = "  # on a public network, restrict it to the addresses that need it"
+    return [fail("firewall", fault.detail, fault.fix + note) for fault in closed_ports(firewall, ports)]
+
+
+async def check_unreadable_rules(config: Agent, namespace: str | None = None) -> list[Finding]:
+    """Warn about third-party firewall rules whose effect the agent cannot evaluate."""
+    found = []
+    if any(map(Handshakes(namespace).legacy, (4, 6))):
+        text = "iptables-legacy is in use: a rule of it that blocks pools is found only under traffic"
+        found.append(warn("firewall", text, "compare 'iptables-legacy -S' with docs/firewall.md"))
+    if isinstance(config, NodeAgentConfig):
+        mask, device = config.marks.mask, f"{config.wireguard.interface_prefix}e0"
+        fix = f"if probes fail, remove the bits {mask:#x} from its --nfmask; otherwise it is harmless"
+        with suppress(DataplaneError):  # other checks report a missing nft
+            rules = await Nft(namespace).in_the_way(Ours(frozenset(), mask, frozenset({device})))
+            for rule in (rule for rule in rules if not rule.certain):
+                text = f"rule {rule.handle} of chain {rule.chain} in table {rule.family} {rule.table} {rule.does}"
+                found.append(warn("marks", text, fix))
+    return found
+
+
+def check_networkd(root: Path = Path("/")) -> Iterator[Finding]:
+    """Check that systemd-networkd, if running, is configured to leave other programs' routes and rules alone."""
+    if not (root / "run/systemd/netif/state").exists():
+        return
+    folders = [root / name / "systemd" for name in ("usr/lib", "usr/local/lib", "run", "etc")]
+    drop_ins = {path.name: path for folder in folders for path in folder.glob("networkd.conf.d/*.conf")}
+    values: dict[str, str] = {}
+    for path in (root / "etc/systemd/networkd.conf", *(drop_ins[name] for name in sorted(drop_ins))):
+        with suppress(OSError):
+            values.update(re.findall(r"(?m)^ *(\w+) *= *(\w*)", path.read_text(errors="replace")))
+    if missing := [n for n in NETWORKD_SETTINGS if values.get(n, "").lower() not in ("no", "false", "off", "0")]:
+        text = "systemd-networkd deletes bgplb's rules and routes when it configures a link; the agent restores them"
+        settings = " and ".join(f"{name}=no" for name in missing)
+        yield warn("networkd", text, f"set {settings} under [Network] in /etc/systemd/networkd.conf, and restart it")
+
+
+async def tunnel_advice(gateway: str, now_s: float, namespace: str | None = None) -> str:
+    """On an edge, suggest why a gateway's BGP session is down, from its WireGuard handshake. `now_s` is Unix time."""
+    netlink, hint = Netlink(namespace), f"run 'bgplb doctor' on {gateway}"
+    try:
+        for backend in (UserspaceWireGuard(netlink, namespace), KernelWireGuard(netlink, namespace)):
+            try:
+                names = [link.name for link in (await netlink.read(())).links if link.alias == ALIAS_PREFIX + gateway]
+                devices = [await backend.read(name) for name in names]
+            except DataplaneError:
+                continue
+            finally:
+                await backend.close()
+            for device in devices:
+                age_s = now_s - max((peer.last_handshake_s or 0 for peer in device.peers.values()), default=0)
+                if age_s < HANDSHAKE_VALID_S:
+                    return f"WireGuard's last handshake was {max(age_s, 0):.0f} s ago; if {gateway} is up, {hint}"
+                return f"no WireGuard handshake: {hint}; UDP port {device.listen_port} must reach this host"
+    finally:
+        await netlink.close()
+    return hint

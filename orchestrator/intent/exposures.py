@@ -1,0 +1,126 @@
+"""Turns the arguments of `bgplb expose` into EIPPool manifests. No I/O; bad input raises ValueError.
+
+The command forwards a public port or port range of the edges to a service. Each such port forward gets its own pool
+with one private address, so that it is health-checked and fails over independently.
+"""
+
+import re
+from collections.abc import Iterable
+from ipaddress import ip_address, ip_network
+from typing import Any
+
+from fsm.overlap import meet, span
+from fsm.records import PoolSpec
+from fsm.records.forwarding import PortMapping, socket_text
+from orchestrator.config.problems import quoted
+from orchestrator.intent.forwarding import unicast
+from orchestrator.intent.loader import Intent
+from orchestrator.intent.manifests import API_VERSION
+
+Json = dict[str, Any]
+
+POOL_RANGES = {4: "10.79.0.0/16", 6: "fd79::/112"}
+GATEWAY = "gateway"
+"""The target that stands for each gateway itself."""
+_RANGE = r"([0-9]{1,5})(?:-([0-9]{1,5}))?"
+
+
+def parse_ports(text: str) -> tuple[str, int, int]:
+    """Parse PORT[-PORT][/PROTOCOL] into (protocol, first, last). The default protocol is TCP."""
+    if match := re.fullmatch(rf"{_RANGE}(?:/(tcp|udp))?", text.lower()):
+        first, last = int(match[1]), int(match[2] or match[1])
+        if 1 <= first <= last <= 65535:
+            return match[3] or "tcp", first, last
+    rule = "a port or ascending range within 1 to 65535 and tcp or udp, such as 443/tcp or 5000-5010/udp"
+    raise ValueError(f"PORTS: {quoted(text)}: must be {rule}")
+
+
+def parse_address(option: str, text: str | None) -> str:
+    """Return the normalised unicast address given for `option`, or "" for None."""
+    try:
+        return "" if text is None else unicast(text)
+    except ValueError as error:
+        raise ValueError(f"{option}: {quoted(text)}: must be {error}") from None
+
+
+def parse_target(text: str, first: int, last: int) -> tuple[str, int]:
+    """Parse `--to HOST[:PORT[-PORT]]`, where the ports `first` to `last` are forwarded, into (address, first port).
+
+    The address is "" if HOST is the word `gateway`, which means the gateway itself.
+    """
+    wrong = f"--to: {quoted(text)}:"
+    match = re.fullmatch(rf"(\[[^]]+\]|[^:]+)(?::{_RANGE})?", text)
+    host, port, end = (match[1].strip("[]"), int(match[2] or first), match[3]) if match else (text, first, None)
+    if host in ("localhost", "::1") or host.startswith("127."):
+        hint = f"let the service listen on all addresses, and give --to {GATEWAY}:{port}"
+        raise ValueError(f"{wrong} clients cannot be forwarded to loopback; {hint}")
+    if not 1 <= port <= 65535 - (last - first) or (end and int(end) - port != last - first):
+        raise ValueError(f"{wrong} must have as many ports as {socket_text('', first, last)}, within 1 to 65535")
+    try:
+        return "" if host == GATEWAY else unicast(host), port
+    except ValueError:
+        examples = f"192.168.1.20:443, [fd00::20]:443 or {GATEWAY}:8080"
+        raise ValueError(f"{wrong} must be a unicast IP address or '{GATEWAY}', such as {examples}") from None
+
+
+def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
+    """Pick a private address for a new pool: the first in `POOL_RANGES` unused by the manifests and `reserved`."""
+    used = [*reserved, *(x for pool in intent.pools for x in (*pool.addresses, *(f.to for f in pool.forwards)))]
+    used += [x for g in intent.edge_gateways for x in (g.tunnel_ipv4, g.tunnel_ipv6, g.probe_ipv4, g.probe_ipv6)]
+    spans = [span(each) for each in used if each]
+    for address in ip_network(POOL_RANGES[version]).hosts():
+        if not any(meet((version, int(address), int(address)), each) for each in spans):
+            return str(address)
+    raise ValueError(f"no address of {POOL_RANGES[version]} is free; give an unused private one with --pool-address")
+
+
+def pool_name(mapping: PortMapping) -> str:
+    """Return the default name of a pool that `bgplb expose` creates, such as `expose-tcp-443`."""
+    where = re.sub("[.:]", "-", mapping.address) if mapping.address else "ipv6" if mapping.version == 6 else ""
+    return "-".join(filter(None, ("expose", where, mapping.protocol, socket_text("", mapping.port, mapping.end_port))))
+
+
+def is_single(pool: PoolSpec) -> bool:
+    """Return whether the pool has one address and one forwarded port range, so that `bgplb expose` may edit it."""
+    if not len(pool.port_mappings) == len(pool.forwards) == 1:
+        return False
+    (mapping,), (forward,) = pool.port_mappings, pool.forwards
+    same_ports = (mapping.protocol, mapping.ports) == (forward.protocol, forward.ports)
+    return same_ports and pool.addresses == (str(ip_network(mapping.to)),)
+
+
+def manifest(name: str, group: str, mapping: PortMapping) -> Json:
+    """Build an EIPPool manifest that forwards the edge ports in `mapping` to the same ports on the pool's gateway."""
+    ports: Json = {"protocol": mapping.protocol.upper(), "port": mapping.port}
+    if mapping.end_port != mapping.port:
+        ports["endPort"] = mapping.end_port
+    spec = {
+        "gatewayRef": group,
+        "addresses": [mapping.to],
+        "portMappings": [{**({"address": mapping.address} if mapping.address else {}), **ports, "to": mapping.to}],
+        "forwards": [{"address": mapping.to, **ports}],
+    }
+    return {"apiVersion": API_VERSION, "kind": "EIPPool", "metadata": {"name": name}, "spec": spec}
+
+
+def configured(document: Json, target: tuple[str, int], settings: Json, http_path: str | None) -> Json:
+    """Return a copy of a `bgplb expose` manifest that forwards to `target`, an (address, port) pair.
+
+    Values in `settings` other than None override fields of its `forwards` entry. `http_path` sets an HTTP health check.
+    """
+    spec = dict(document["spec"])
+    forward = spec["forwards"][0] | {"to": target[0] or None, "toPort": target[1]}
+    forward |= {key: value for key, value in settings.items() if value is not None}
+    spec["forwards"] = [{key: value for key, value in forward.items() if value is not None}]
+    if http_path is not None:
+        check = {"address": forward["address"], "port": forward["port"], "path": http_path}
+        spec["healthCheck"] = (spec.get("healthCheck") or {}) | check
+    return document | {"spec": spec}
+
+
+def ip_version(addresses: Iterable[str], *, ipv6: bool) -> int:
+    """Return the IP version implied by `addresses` and --ipv6, by default 4. Raises ValueError if they disagree."""
+    versions = {ip_address(each).version for each in addresses if each} | ({6} if ipv6 else set())
+    if len(versions) > 1:
+        raise ValueError("--to, --address, --pool-address and --ipv6 must agree: IPv4 is not translated to IPv6")
+    return max(versions, default=4)

@@ -1,0 +1,144 @@
+"""Models the `portMappings` and `forwards` of an EIPPool."""
+
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_address
+from typing import Annotated, Literal, Self
+
+from pydantic import ConfigDict, JsonValue, model_validator
+
+from fsm.records.forwarding import MAX_SHIFTED, Forward, PortMapping, PortRule
+from orchestrator.config.problems import refuse, setting
+from orchestrator.intent.fields import LONGEST_PREFIX, RULES, Check, Manifest, matching
+
+UNICAST_RULE = "a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20"
+REQUEST_RULE = "1 to 512 bytes in hexadecimal, such as 70696e67"
+ASCENDING = "at least port"
+SAME_FAMILY = "of the same IP version as address"
+SHIFTED = f"equal to port, or the start of at most {MAX_SHIFTED} ports that end at or below 65535"
+UDP_ONLY = "left out unless protocol is UDP and check is EveryPort or FirstPort"
+
+
+def unicast(text: str) -> str:
+    """Return `text` as a normalised IP address. Raises ValueError unless it is a forwardable unicast address."""
+    try:
+        address = ip_address(text)
+    except ValueError:
+        raise ValueError(UNICAST_RULE) from None
+    special = address.is_loopback or address.is_link_local or address.is_multicast or address.is_unspecified
+    if special or "%" in text or text == "255.255.255.255" or getattr(address, "ipv4_mapped", None):
+        raise ValueError(UNICAST_RULE)
+    return str(address)
+
+
+Unicast = Annotated[
+    str, Check(unicast, "isIP(self) && ip(self).isGlobalUnicast()", UNICAST_RULE, longest=LONGEST_PREFIX)
+]
+Request = Annotated[str, matching(r"^([0-9A-Fa-f]{2})+$", REQUEST_RULE, 1024)]
+
+_RELATIONS: list[JsonValue] = [
+    {"rule": "!has(self.endPort) || self.endPort >= self.port", "message": ASCENDING, "fieldPath": ".endPort"},
+    {
+        "rule": "!has(self.address) || !has(self.to) || self.address.contains(':') == self.to.contains(':')",
+        "message": SAME_FAMILY,
+        "fieldPath": ".to",
+    },
+]
+_FORWARD_RELATIONS: list[JsonValue] = [
+    {
+        "rule": "!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || "
+        f"(self.endPort - self.port < {MAX_SHIFTED} && self.toPort + self.endPort - self.port <= 65535)",
+        "message": SHIFTED,
+        "fieldPath": ".toPort",
+    },
+    {
+        "rule": "!has(self.udpRequest) || (self.protocol == 'UDP' && (!has(self.check) || self.check != 'Host'))",
+        "message": UDP_ONLY,
+        "fieldPath": ".udpRequest",
+    },
+]
+
+
+class _Ports(Manifest):
+    protocol: Literal["TCP", "UDP"] = setting(..., "Transport protocol", allowed="TCP or UDP")
+    port: int = setting(..., "The port, or the first of a range", allowed="1 to 65535", ge=1, le=65535)
+    end_port: int | None = setting(None, "The last port of a range", allowed="1 to 65535", ge=1, le=65535)
+
+    def _range(self) -> tuple[str, int, int]:
+        return self.protocol.lower(), self.port, self.end_port or self.port
+
+
+class PortMappingSpec(_Ports):
+    """Public ports that the edges DNAT to a pool address, keeping the port number and the client's address."""
+
+    model_config = ConfigDict(json_schema_extra={RULES: _RELATIONS})
+
+    address: Unicast | None = setting(
+        None,
+        "Address that clients connect to: the edge's own, on its link or routed to it. Default: all its own addresses",
+        allowed="an IP address",
+    )
+    to: Unicast = setting(..., "Where the edges send these ports", allowed="an address of the pool")
+
+    def record(self) -> PortMapping:
+        """Convert this entry to the record that is stored in etcd as part of the pool's spec."""
+        return PortMapping(self.address or "", *self._range(), self.to)
+
+    @model_validator(mode="after")
+    def _check_relations(self) -> Self:
+        refuse(list(_errors(self.record())))
+        return self
+
+
+class ForwardSpec(_Ports):
+    """Ports of a pool address that the gateways DNAT to a service, with a health check of that service."""
+
+    model_config = ConfigDict(json_schema_extra={RULES: [*_RELATIONS, *_FORWARD_RELATIONS]})
+
+    address: Unicast = setting(..., "Address at which the traffic arrives", allowed="an address of the pool")
+    to: Unicast | None = setting(None, "Address of the service. Default: each gateway itself", allowed="an IP address")
+    to_port: int | None = setting(
+        None, "Port of the service, or the first of its range. Default: port", allowed="1 to 65535", ge=1, le=65535
+    )
+    masquerade: bool = setting(
+        True,
+        "Use the gateway's address as the source, so that a service on another host replies to the gateway",
+        allowed="true or false",
+    )
+    check: Literal["EveryPort", "FirstPort", "Host"] = setting(
+        "EveryPort",
+        "Which ports must be open. Host: none, for ports that the service opens on demand",
+        allowed="EveryPort, FirstPort or Host",
+    )
+    udp_request: Request | None = setting(
+        None, "Datagram to which a UDP service must reply. Without it, a silent port passes", allowed=REQUEST_RULE
+    )
+
+    def record(self) -> Forward:
+        """Convert this entry to the record that is stored in etcd as part of the pool's spec."""
+        target = self.to or "", self.to_port or self.port
+        return Forward(self.address, *self._range(), *target, self.masquerade, self.check, self.udp_request or "")
+
+    @model_validator(mode="after")
+    def _check_relations(self) -> Self:
+        rule = self.record()
+        broken = list(_errors(rule))
+        if rule.to_port != rule.port and (len(rule.ports) > MAX_SHIFTED or rule.translated(rule.end_port) > 65535):
+            broken.append(("toPort", SHIFTED))
+        if self.udp_request and (self.protocol != "UDP" or self.check == "Host"):
+            broken.append(("udpRequest", UDP_ONLY))
+        refuse(broken)
+        return self
+
+
+def _errors(rule: PortRule) -> Iterator[tuple[str, str]]:
+    if rule.end_port < rule.port:
+        yield "endPort", ASCENDING
+    if rule.address and rule.to and (":" in rule.address) != (":" in rule.to):
+        yield "to", SAME_FAMILY
+
+
+def overlap_errors(field: str, rules: Sequence[PortRule]) -> Iterator[tuple[str, str]]:
+    """Yield (field, allowed values) for each entry of the list `field` that repeats a port of an earlier one."""
+    for index, rule in enumerate(rules):
+        if earlier := next(filter(rule.overlaps, rules[:index]), None):
+            yield f"{field}.{index}.port", f"ports that do not overlap {earlier.label} of the same pool"

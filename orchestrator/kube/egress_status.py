@@ -1,0 +1,114 @@
+"""Pure functions that check VPC ownership and compute the status of NetworkGateways and NetworkEgressPolicies."""
+
+from collections.abc import Iterator, Mapping
+
+from fsm.availability import outage
+from fsm.policy.core import current
+from fsm.policy.table import CONFIRMED, UNCONFIRMED, PolicyState
+from fsm.records import PoolRecord
+from orchestrator.kube import patches
+from orchestrator.kube.events import news_of_tenants
+from orchestrator.kube.resources import POLICIES, WAYS_OUT, Json, Node, Object
+from orchestrator.kube.source import key_of
+from orchestrator.kube.status import SERVED, condition
+from orchestrator.store.cache import Knowledge
+from orchestrator.store.egress import policy_view
+
+
+def owns(namespace: Node | None, vpc: object, label: str) -> bool:
+    """Return whether the namespace owns the VPC, that is, has the label `label` + `vpc`. True if `label` is empty."""
+    return not label or (namespace is not None and f"{label}{vpc}" in namespace.metadata.labels)
+
+
+def _served(record: PoolRecord | None) -> bool:
+    """Return whether the pool of egress (SNAT) addresses has an active gateway and no known outage."""
+    return record is not None and record.state in SERVED and record.owner is not None and not outage(record)
+
+
+def for_way_out(
+    found: Object, known: Knowledge, problems: Mapping[tuple[str, str], tuple[str, ...]], now: str
+) -> Iterator[patches.Write]:
+    """Yield the API write, if any, that updates a NetworkGateway's status.
+
+    The status has either both the SNAT address and the SRv6 locator, or neither.
+    """
+    name, generation = found.metadata.name, found.metadata.generation
+    spec = known.network_gateways().get(name)
+    pool = known.pool_specs().get(spec.pool) if spec is not None else None
+    record = known.pools.get(spec.pool) if spec is not None else None
+    status: Json = {"observedGeneration": generation}
+    errors = problems.get((WAYS_OUT.kind, name), ())
+    if spec is None and not errors and not found.spec.get("egressSID"):
+        status["conditions"] = [condition("Ready", True, "NoEgress", "this gateway offers no egress", generation)]
+        yield from patches.status_of(WAYS_OUT, found, status, now)
+        return
+    served = _served(record)
+    if spec is not None and pool is not None:
+        addresses = [prefix.partition("/")[0] for prefix in pool.addresses]
+        status |= {"egressAddress": addresses, "egressSID": spec.locator}
+    if record is not None:
+        nodes = {"servingGatewayNode": record.owner, "standbyGatewayNode": record.standby}
+        status |= {field: node for field, node in nodes.items() if node}  # the API server rejects null
+    status["policies"] = sum(policy.gateway == name for policy in known.egress_policies().values())
+    why = "; ".join(errors) or (f"{record.owner} serves it" if served and record else "no gateway serves it")
+    reason = "Refused" if errors else "Served" if served else "NotServed"
+    report = known.attachments.get(record.owner) if record is not None and record.owner else None
+    crowded = report.crowded if report is not None else ""
+    if report is not None and report.srv6_address:
+        status["srv6Address"] = report.srv6_address
+    ports = condition("PortsAvailable", not crowded, "PortsLow" if crowded else "Enough", crowded, generation)
+    status["conditions"] = [condition("Ready", served and not errors, reason, why, generation), ports]
+    news = tuple(news_of_tenants(found, status, WAYS_OUT, ("Ready", "PortsAvailable")))
+    yield from patches.status_of(WAYS_OUT, found, status, now, news)
+
+
+def for_policy(
+    found: Object,
+    known: Knowledge,
+    owned: bool,
+    problems: Mapping[tuple[str, str], tuple[str, ...]],
+    now: str,
+    with_state: bool = True,
+) -> Iterator[patches.Write]:
+    """Yield the API write, if any, that updates a NetworkEgressPolicy's status.
+
+    `owned` says whether its namespace owns its VPC. `with_state` is False if the installed CRD lacks `status.state`.
+    """
+    key, generation, vpc = key_of(found), found.metadata.generation, found.spec.get("vpcRef")
+    spec = known.egress_policies().get(key) if owned else None
+    gateway = known.network_gateways().get(spec.gateway) if spec is not None else None
+    record = known.pools.get(gateway.pool) if gateway is not None else None
+    status: Json = {"observedGeneration": generation}
+    if spec is not None and spec.gateway:
+        status["assignedGatewayNode"] = spec.gateway
+    if record is not None and record.owner:
+        status["servingGatewayNode"] = record.owner
+    errors = problems.get((POLICIES.kind, key), ())
+    state, message = current(spec, policy_view(known)) if spec else (str(PolicyState.PENDING), "not accepted yet")
+    if with_state:
+        status["state"] = state
+    if not owned:
+        accepted = False, "OwnershipDenied", f"namespace {found.metadata.namespace} does not own VPC {vpc}"
+    elif errors:
+        accepted = False, "Refused", "; ".join(errors)
+    elif spec is None:
+        accepted = True, "OwnershipVerified", "waiting for the leader"
+    elif gateway is None:
+        accepted = False, "NoGatewayNodes", message
+    else:
+        accepted = True, "GatewayNodesRegistered", f"assigned to NetworkGateway {gateway.name}"
+    ready = _readiness(state, message, record) if accepted[0] else (False, "NotServed", accepted[2])
+    status["conditions"] = [condition("Accepted", *accepted, generation), condition("Ready", *ready, generation)]
+    news = tuple(news_of_tenants(found, status, POLICIES, ("Accepted",)))  # failover events go to the NetworkGateway
+    yield from patches.status_of(POLICIES.within(found.metadata.namespace), found, status, now, news)
+
+
+def _readiness(state: str, message: str, pool: PoolRecord | None) -> tuple[bool, str, str]:
+    """Return the status, reason and message of an accepted NetworkEgressPolicy's Ready condition."""
+    if state == PolicyState.UNATTACHED:
+        return False, "NoAttachment", message
+    if state in UNCONFIRMED:
+        return False, state, message
+    if state in CONFIRMED and state != PolicyState.STRANDED and _served(pool):
+        return True, "Served", message
+    return False, "NotServed", outage(pool) or message

@@ -1,0 +1,118 @@
+"""Pure functions that compute a Service's MetalLB annotations and explain why it has no address.
+
+MetalLB does the allocation and is the authority on which addresses are free.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from fsm.listing import few
+from fsm.overlap import span
+from fsm.records import PoolSpec
+from fsm.wording import shown
+from orchestrator.kube.address_ranges import is_open, left, room
+from orchestrator.kube.in_use import AddressesInUse
+from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
+
+Reason = tuple[str, str]
+"""A condition's (reason, message)."""
+
+
+def annotations(
+    service: Service, pool: PoolSpec | None, used: AddressesInUse, before: Iterable[str]
+) -> Mapping[str, str]:
+    """Return the annotations that make MetalLB use the Service's EIPPool and any reserved or previous address.
+
+    `pool` is the EIPPool it names, or None if not yet accepted. `before` holds the addresses of a deleted Service of
+    the same name.
+    """
+    if not service.pool:
+        return {}
+    by_pool = {METALLB_ANNOTATION: service.pool}
+    user_requested = service.overrides_pin or (bool(service.asked) and ADDRESSES_ANNOTATION not in service.ours)
+    if pool is None:
+        return by_pool if user_requested else by_pool | _requesting(service.asked)
+    reserved = _reserved(service, pool)
+    if reserved and (not user_requested or set(service.asked) <= set(reserved)):
+        # Reserved addresses have their own IPAddressPool. Let MetalLB find it by address: with a pool name, every
+        # change of the reservation would interrupt the Service.
+        return {METALLB_ANNOTATION: ""} | ({} if user_requested else _requesting(reserved))
+    if user_requested or not pool.keep_addresses:
+        return by_pool
+    kept = [address for address in service.addresses if _inside(pool, address)]
+    if not kept:
+        kept = [each for each in service.asked or before if is_open(pool, each) and not used.holder(each)]
+    return by_pool | (_requesting(kept) if len(kept) == len(service.versions) else {})
+
+
+def _requesting(addresses: Iterable[str]) -> dict[str, str]:
+    return {ADDRESSES_ANNOTATION: ",".join(sorted(addresses))} if addresses else {}
+
+
+def _reserved(service: Service, pool: PoolSpec) -> list[str]:
+    key = service.metadata.namespace, service.metadata.name
+    return [each.address for each in pool.reservations if (each.namespace, each.name) == key]
+
+
+def _inside(pool: PoolSpec, address: str) -> bool:
+    version, number, _ = span(address)
+    return any(net[0] == version and net[1] <= number <= net[2] for net in map(span, pool.addresses))
+
+
+def why_none(
+    service: Service, pool: PoolSpec | None, used: AddressesInUse, metallb: Reason, balancer: str | None
+) -> Reason | None:
+    """Return the (reason, message) why MetalLB cannot assign the Service an address, or None if no cause is known.
+
+    `pool` is None if it does not exist. `metallb` says why MetalLB is unavailable, and `balancer` is the
+    `loadBalancerClass` that it serves, or None if that is unknown.
+    """
+    if pool is None:
+        return "NoSuchPool", f"there is no EIPPool {shown(service.pool)}"
+    if pool.locator:
+        return "EgressPool", f"a NetworkGateway uses EIPPool {pool.name} for SNAT; choose another pool"
+    if metallb[0]:
+        return metallb
+    has, wants = (
+        f"loadBalancerClass {name}" if name else "no loadBalancerClass" for name in (service.balancer, balancer)
+    )
+    if balancer not in (None, service.balancer):
+        return "OtherLoadBalancerClass", f"the Service has {has}; recreate it with {wants}, as MetalLB expects"
+    reason = _refused(service, pool) or _not_free(service, pool, used)
+    if reason is None and balancer is None:
+        return "NotAssigned", f"check that MetalLB's controller runs and serves Services with {has}"
+    return reason
+
+
+def _refused(service: Service, pool: PoolSpec) -> Reason | None:
+    """Return why the pool's prefixes, allowed namespaces or reservations deny the Service an address, or None."""
+    name, namespace = f"EIPPool {pool.name}", service.metadata.namespace
+    outside = next((address for address in service.asked if not _inside(pool, address)), None)
+    if outside:
+        return "OutsidePool", f"{outside} is not in {name}, which has {few(pool.addresses)}"
+    if pool.namespaces and not pool.namespace_selectors and namespace not in pool.namespaces:
+        return "NamespaceNotAllowed", f"{name} is only for the namespaces {few(pool.namespaces)}"
+    reserved = _reserved(service, pool)
+    kept = next(
+        (each for each in pool.reservations if each.address in service.asked and each.address not in reserved), None
+    )
+    if kept:
+        return "AddressReserved", f"{kept.address} is reserved for the Service {kept.namespace}/{kept.name}"
+    return None
+
+
+def _not_free(service: Service, pool: PoolSpec, used: AddressesInUse) -> Reason | None:
+    """Return why the pool has no address for the Service (taken, excluded or none free), or None if it has one."""
+    key = f"{service.metadata.namespace}/{service.metadata.name}"
+    wanted = service.asked or _reserved(service, pool)
+    for address in wanted:
+        if used.holder(address) not in ("", key):
+            return "AddressTaken", f"{address} is in use by the Service {used.holder(address)}"
+        if address not in _reserved(service, pool) and not is_open(pool, address):
+            return "AddressExcluded", f"{address} is in spec.excluded, or its prefix is being removed"
+    for version in () if wanted else service.versions:
+        count = room(pool, version)
+        if not count:
+            return "NoSuchFamily", f"EIPPool {pool.name} has no IPv{version} addresses to assign"
+        if left(pool, used, version) <= 0:
+            return "PoolFull", f"all {count} assignable IPv{version} addresses of EIPPool {pool.name} are in use"
+    return None

@@ -1,0 +1,269 @@
+"""Pure functions that compute the status of EIPPools, EdgeGateways, TunnelPeers and RouteAdvertisements.
+
+Unknown values are omitted. A status has no elapsed times or running counters, so in an idle cluster it changes only
+with a new WireGuard handshake.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from fsm.availability import UNSERVED_CONDITIONS
+from fsm.listing import few
+from fsm.overlap import span
+from fsm.places import DesiredPlace
+from fsm.records import EdgeGatewaySpec, GatewayWitness, LabelRequirement, PoolRecord, PoolSpec, Tunnel
+from fsm.types import MANUAL, PoolState, Probe, Session
+from fsm.witness import GatewayView, view_gateway
+from orchestrator.daemon.clock import iso
+from orchestrator.kube.address_ranges import given_out, held_out, left
+from orchestrator.kube.in_use import AddressesInUse
+from orchestrator.kube.resources import Json
+from orchestrator.store.cache import Knowledge
+
+S = PoolState
+SERVED = frozenset({S.ACTIVE_HEALTHY, S.IDLE, S.DRAINING, S.PEER_UPDATED, S.STANDBY_ADVERTISING, S.HELD})
+AT_REST = frozenset({S.ACTIVE_HEALTHY, S.IDLE, S.HELD, S.STRANDED})
+NOT_ANNOUNCED = "AdvertisementPending"
+MOST_FREE = 2**53
+"""The cap on `addressesFree`, which would overflow for a large IPv6 prefix."""
+RESERVED = ".reserved"
+"""The name suffix of the IPAddressPool for reserved addresses. EIPPool names have no dots, so it cannot collide."""
+HANDSHAKE_TIME = "lastHandshakeTime"
+SESSIONS = {Session.UP: "ESTABLISHED", Session.DOWN: "DOWN", Session.UNKNOWN: "UNKNOWN"}
+
+Views = Mapping[str, GatewayView]
+"""Gateway health by gateway name."""
+
+
+def views(known: Knowledge, now_s: float) -> Views:
+    """Return the health of every gateway by name, computed from the cached heartbeats and agent reports."""
+    world = known.world(now_s)
+    groups = known.groups().values()
+    return {name: view_gateway(name, group, world) for group in groups for name in group.gateways}
+
+
+# ---- conditions --------------------------------------------------------------------------------------------------
+
+
+def condition(type_: str, holds: bool, reason: str, message: str, generation: int = 0) -> Json:
+    """Build a Kubernetes condition, without `lastTransitionTime`."""
+    status = "True" if holds else "False"
+    return {"type": type_, "status": status, "reason": reason, "message": message, "observedGeneration": generation}
+
+
+def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
+    """Return the Kubernetes conditions Ready, Advertised, Progressing and Degraded for a pool's failover state."""
+    state, found = PoolState(record.state), record.conditions
+    owner = f"{record.owner} carries it" if record.owner else "no gateway carries it"
+    served = state in SERVED and record.owner is not None
+    pending = next((c for c in found if c.type == NOT_ANNOUNCED), None)
+    announced = served and record.announce and state != S.IDLE and pending is None
+    why = pending.message if pending is not None else owner
+    # `Advertised` covers the first; the second is no fault.
+    faults = [c for c in found if c.type not in (NOT_ANNOUNCED, MANUAL)]
+    text = "; ".join(f"{c.type}: {c.message or c.reason}" for c in faults) or "no problems"
+    outage = next((c for c in found if c.type in UNSERVED_CONDITIONS), None)
+    ready = (False, outage.type, outage.message) if served and outage else (served, str(state), owner)
+    return [
+        condition("Ready", *ready, generation),
+        condition("Advertised", announced, pending.reason if pending is not None else str(state), why, generation),
+        condition("Progressing", state not in AT_REST, str(state), record.cause or owner, generation),
+        condition("Degraded", bool(faults), faults[0].type if faults else str(state), text, generation),
+    ]
+
+
+def _with_problems(conditions: list[Json], problems: Sequence[str], generation: int) -> list[Json]:
+    """Return `conditions` with the validation errors `problems`, if any, reported in the Degraded condition.
+
+    If Degraded would be the only condition, Ready=False is added.
+    """
+    if not problems:
+        return conditions
+    text = "; ".join(problems)
+    kept = [each for each in conditions if each["type"] != "Degraded"]
+    if not kept:
+        kept = [condition("Ready", False, "Refused", text, generation)]
+    return [*kept, condition("Degraded", True, "Refused", text, generation)]
+
+
+def degrade(status: Json, reason: str, message: str) -> None:
+    """Set the status's Degraded condition, putting `message` before any existing fault message."""
+    found = next((each for each in status["conditions"] if each["type"] == "Degraded"), None)
+    if found is not None:
+        more = f"; {found['message']}" if found["status"] == "True" else ""
+        found |= {"status": "True", "reason": reason, "message": message + more}
+
+
+# ---- one function for each kind ----------------------------------------------------------------------------------
+
+
+def pool_status(
+    known: Knowledge, name: str, generation: int, problems: Sequence[str], used: AddressesInUse | None, metallb: Json
+) -> Json:
+    """Build an EIPPool's `status`. `used` is None until Services are listed; `metallb` is the Allocatable condition."""
+    record, spec = known.pools.get(name), known.pool_specs().get(name)
+    if record is None:
+        waiting = condition("Ready", False, "Pending", "waiting for the leader", generation)
+        conditions = [waiting] if not problems else []
+    else:
+        conditions = _pool_conditions(record, generation)
+    status: Json = {"observedGeneration": generation}
+    if record is not None and record.owner:
+        status["owner"] = record.owner
+    if spec is not None and used is not None:
+        status["addressesUsed"] = sum(used.count(span(prefix)) for prefix in spec.addresses)
+        status["addressesFree"] = min(left(spec, used, 4) + left(spec, used, 6), MOST_FREE)
+        if spec.leaving:
+            conditions.append(_shrinking(spec, used, generation))
+    if metallb["status"] == "True":
+        status["metallbPool"] = metallb["message"]
+    return status | {"conditions": [*_with_problems(conditions, problems, generation), metallb]}
+
+
+def _shrinking(spec: PoolSpec, used: AddressesInUse, generation: int) -> Json:
+    """The Shrinking condition: the prefixes pending removal and the Services that still use them."""
+    holders = {service for prefix in spec.leaving for _, held in used.holders(span(prefix)) for service in held}
+    text = f"{few(spec.leaving)} will be removed once no Service uses it; used by: {few(holders)}"
+    return condition("Shrinking", True, "AddressesInUse", text, generation)
+
+
+def group_status(known: Knowledge, name: str, generation: int, problems: Sequence[str], seen: Views) -> Json:
+    """Build an EdgeGateway's `status`: its total and ready gateway counts, and its Ready and Degraded conditions."""
+    group = known.groups().get(name)
+    named = group.gateways if group is not None else ()
+    ready = [gateway for gateway in named if gateway in seen and seen[gateway].usable]
+    if group is None:
+        conditions = (
+            [condition("Ready", False, "Pending", "waiting for the leader", generation)] if not problems else []
+        )
+    else:
+        not_ready = [gateway for gateway in named if gateway not in ready]
+        text = f"not ready: {few(not_ready)}" if not_ready else "all gateways are ready"
+        few_left = len(ready) < 1 + group.standbys
+        conditions = [
+            condition("Ready", bool(ready), "GatewayReady" if ready else "NoGatewayReady", text, generation),
+            condition("Degraded", few_left, "FewGateways" if few_left else "GatewayReady", text, generation),
+        ]
+    counts = {"gateways": len(named), "ready": len(ready)}
+    return {"observedGeneration": generation, **counts, "conditions": _with_problems(conditions, problems, generation)}
+
+
+def peer(known: Knowledge, group: EdgeGatewaySpec, seen: GatewayView, shown: Sequence[Json] = ()) -> tuple[Json, Json]:
+    """Return the `spec` and `status` of the TunnelPeer that shows a gateway's WireGuard and BGP state at each edge.
+
+    `shown` is its current `status.edges`, which preserves the last handshake of a gateway that no longer reports one.
+    """
+    handshakes_ms = getattr(known.reports.get(("node", seen.name)), "handshakes_ms", {})
+    identity = known.identities().get(("node", seen.name))
+    edges = []
+    for edge in group.edges:
+        report, tunnel = known.reports.get(("edge", edge.name)), _tunnel(known, group, edge.name, seen.name)
+        observed = getattr(report, "gateways", {}).get(seen.name, GatewayWitness())
+        before = next((each for each in shown if each.get("name") == edge.name), {})
+        last = iso(handshakes_ms.get(edge.name, 0)) or before.get(HANDSHAKE_TIME)
+        entry = {
+            "name": edge.name,
+            "handshake": _handshake(observed, tunnel, bool(last) or before.get("handshake", "Never") != "Never"),
+            **({HANDSHAKE_TIME: last} if last else {}),
+            "bgp": SESSIONS[Session(observed.session)],
+        }
+        edges.append(entry | ({"address": tunnel.gateway_ipv4} if tunnel is not None else {}))
+    lasting = [why for why in seen.not_ready if not why.startswith("probes ")] if not seen.usable else []
+    lasting = [why + seen.drained_why if why == "drained" else why for why in lasting]
+    text = "; ".join(lasting) or ("ready to take a pool" if seen.usable else f"health: {seen.judgement}")
+    reason = "Drained" if seen.drained else str(seen.judgement).capitalize()
+    status: Json = {"edges": edges, "conditions": [condition("Ready", seen.usable, reason, text)]}
+    if identity is not None and identity.public_key:
+        status["publicKey"] = identity.public_key
+    return {"gatewayRef": group.name, "nodeName": seen.name}, status
+
+
+def _handshake(seen: GatewayWitness, tunnel: Tunnel | None, had_one: bool) -> str:
+    """Classify the WireGuard handshake of a gateway's tunnel as "Fresh", "Stale" or "Never".
+
+    It is fresh if BGP or health probes get replies. Its age is not used, because the gateway's clock may be wrong.
+    """
+    if tunnel is None:
+        return "Never"
+    answering = seen.session == Session.UP or seen.probe in (Probe.PASSING, Probe.DOUBTFUL)
+    return "Fresh" if answering else "Stale" if had_one else "Never"
+
+
+def _tunnel(known: Knowledge, group: EdgeGatewaySpec, edge: str, gateway: str) -> Tunnel | None:
+    base = known.bases.get(DesiredPlace("edge", edge, "group", group.name))
+    return next((each for each in base.tunnels if each.name == gateway), None) if base is not None else None
+
+
+def route(known: Knowledge, record: PoolRecord, spec: PoolSpec) -> tuple[Json, Json]:
+    """Return the `spec` and `status` of the RouteAdvertisement that shows a pool's gateways, prefixes and next hops."""
+    group = known.groups().get(spec.gateway_ref)
+    status: Json = {"state": record.state, "epoch": record.epoch, "conditions": _pool_conditions(record, 0)}
+    status["prefixes"] = list(record.addresses or spec.addresses)
+    if record.owner:
+        status["activePeer"] = record.owner
+    if record.standby:
+        status["standbyPeer"] = record.standby
+    if group is not None:
+        status["mtu"] = group.mtu
+        tunnels = {edge.name: _tunnel(known, group, edge.name, record.owner or "") for edge in group.edges}
+        hops = [
+            {"edge": name, "address": tunnel.gateway_ipv4} for name, tunnel in tunnels.items() if tunnel is not None
+        ]
+        status |= {"nextHops": hops} if hops else {}
+    if record.last_move:
+        status["lastMove"] = _last_move(record)
+    return {"poolRef": record.name, "gatewayRef": spec.gateway_ref}, status
+
+
+def _last_move(record: PoolRecord) -> Json:
+    move = record.last_move
+    found = {"from": move.get("from"), "to": move.get("to"), "cause": move.get("event")}
+    started_ms = move.get("started_ms", 0)
+    found["at"] = iso(started_ms) if isinstance(started_ms, int) else None
+    phases = {
+        name.removesuffix("_ms"): round(value)
+        for name, value in move.items()
+        if name.endswith("_ms") and name != "started_ms" and isinstance(value, int | float)
+    }
+    return {name: value for name, value in found.items() if value} | ({"phasesMilliseconds": phases} if phases else {})
+
+
+def address_pools(spec: PoolSpec, used: AddressesInUse) -> dict[str, Json]:
+    """The specs of the pool's MetalLB IPAddressPools, by name.
+
+    Reserved addresses get a separate IPAddressPool without automatic assignment. Empty fields are included so that
+    bgplb owns them and reverts changes by others.
+    """
+    if spec.locator:
+        return {}  # no Service may claim the tenants' SNAT address
+    namespaces = sorted({each.namespace for each in spec.reservations})
+    main = {
+        "autoAssign": spec.auto_assign,
+        "avoidBuggyIPs": spec.avoid_buggy_ips,
+        "serviceAllocation": _allocation(
+            spec.namespaces, spec.priority, spec.namespace_selectors, spec.service_selectors
+        ),
+    }
+    reserved = {"autoAssign": False, "avoidBuggyIPs": False, "serviceAllocation": _allocation(namespaces)}
+    found = {spec.name: (given_out(spec, used), main), spec.name + RESERVED: (held_out(spec, used), reserved)}
+    # An IPAddressPool without addresses would make MetalLB reject all pools.
+    return {name: {"addresses": list(addresses), **rest} for name, (addresses, rest) in found.items() if addresses}
+
+
+def _allocation(
+    namespaces: Iterable[str], priority: int = 0, *selectors: Iterable[tuple[LabelRequirement, ...]]
+) -> Json:
+    of_namespaces, of_services = selectors or ((), ())
+    return {
+        "priority": priority,
+        "namespaces": list(namespaces),
+        "namespaceSelectors": _selectors(of_namespaces),
+        "serviceSelectors": _selectors(of_services),
+    }
+
+
+def _selectors(given: Iterable[tuple[LabelRequirement, ...]]) -> list[Json]:
+    """Convert and deduplicate label selectors. A duplicate makes MetalLB reject all further changes to any pool."""
+    return [
+        {"matchExpressions": [{"key": e.key, "operator": e.operator, "values": list(e.values)} for e in selector]}
+        for selector in dict.fromkeys(given)
+    ]

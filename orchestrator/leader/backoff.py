@@ -1,0 +1,77 @@
+"""Retry delays for pools that fail to reconcile or commit, so that they do not block the others."""
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, replace
+
+from orchestrator.leader.writes import Batch
+from orchestrator.store.cache import ASKED, BASES
+
+ASIDE_S = 1.0
+"""The retry delay in seconds. It is short because the cause may be transient and a retry is cheap."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Failure:
+    reason: str
+    until_s: float
+    retried: bool = False
+
+
+class Setbacks:
+    """Tracks failures and retry times per subject: a pool, or another store key (see `subject_of`)."""
+
+    def __init__(self, log: Callable[..., None]) -> None:
+        self._log = log
+        self._failures: dict[Hashable, _Failure] = {}
+        self._logged: dict[Hashable, str] = {}
+        """The last failure logged for each subject, until it succeeds."""
+
+    def note(self, subject: Hashable, reason: str, now: float, *, internal: bool = False) -> None:
+        """Record that reconciling `subject`, a pool or store key, has failed, and delay its retry.
+
+        A repeated failure is not logged again. With `internal`, the current traceback is logged.
+        """
+        if self._logged.get(subject) != reason:
+            more = {"exc_info": True} if internal else {}
+            self._log("reconcile failed; retrying every second", subject=str(subject), reason=reason, **more)
+        self._logged[subject] = reason
+        self._failures[subject] = _Failure(reason, now + ASIDE_S)
+
+    def worked(self, subject: Hashable) -> None:
+        """Clear the recorded failure of `subject`, a pool or store key, after it was reconciled successfully."""
+        if self._logged.pop(subject, None) is not None:
+            self._failures.pop(subject, None)
+            self._log("reconcile succeeded again", subject=str(subject))
+
+    def waits(self, subject: Hashable, now: float) -> bool:
+        """Return whether `subject`, a pool or store key, has failed and its retry delay is still running."""
+        failure = self._failures.get(subject)
+        return failure is not None and now < failure.until_s
+
+    def due(self, now: float) -> set[Hashable]:
+        """Return the failed pools and store keys whose retry delay has just ended, and drop obsolete failures.
+
+        A non-empty result also includes the markers `BASES` and `ASKED`, which make the leader reconcile specs and
+        tunnel configuration, and process operator requests again.
+        """
+        ended = {subject: failure for subject, failure in self._failures.items() if failure.until_s <= now}
+        subjects = {subject for subject, failure in ended.items() if not failure.retried}
+        for subject, failure in ended.items():
+            if not failure.retried:
+                self._failures[subject] = replace(failure, retried=True)  # reported until it succeeds
+            elif failure.until_s + ASIDE_S <= now:
+                del self._failures[subject]  # no retry followed, so the work is no longer needed
+                self._logged.pop(subject, None)
+        return {*subjects, BASES, ASKED} if subjects else set()
+
+    def problems(self) -> list[str]:
+        """Return one status message for each pool, store key or request that fails to reconcile."""
+        return [f"{subject}: reconcile failed: {failure.reason}" for subject, failure in self._failures.items()]
+
+
+def subject_of(batch: Batch) -> Hashable:
+    """Return the name under which a batch's failures are tracked: its state machine, or else its first write's key."""
+    if batch.machine or not batch.writes:
+        return batch.machine
+    place = batch.writes[0].place
+    return "/".join(str(getattr(place, field)) for field in place.__slots__) or type(place).__name__

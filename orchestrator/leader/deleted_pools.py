@@ -1,0 +1,57 @@
+"""Keeps a deleted pool's state transition history in etcd for a retention period, and then removes it.
+
+The entries stay under their keys, and a tombstone points to the last one. A new pool of the same name starts its
+sequence numbers beyond the old pool's, so the two histories neither mix nor overwrite each other.
+"""
+
+from fsm.core import Step
+from fsm.effects import Write
+from fsm.places import HistoryPlace, SpecPlace
+from fsm.records import DeletedPool
+from orchestrator.leader.transactions import HISTORY_KEPT
+from orchestrator.leader.writes import Batch
+from orchestrator.store.cache import Knowledge
+from orchestrator.store.keys import DELETED_POOL_KIND
+
+RETENTION_MS = 30 * 24 * 3600 * 1000
+MAX_DELETED_POOLS = 1000
+"""Beyond this number the oldest histories expire early: every orchestrator holds them in memory."""
+WRITES_PER_BATCH = 100
+
+
+def final_writes(step: Step, wall_ms: int) -> list[Write]:
+    """Return the writes that store the last history entries and the tombstone of the pool that `step` deletes."""
+    record = step.record
+    entries = [Write(HistoryPlace(*record.id, entry.seq), entry) for entry in step.entries]
+    tombstone = DeletedPool(record.name, record.seq, wall_ms + RETENTION_MS)
+    return [*entries, Write(SpecPlace(DELETED_POOL_KIND, f"{record.name}.{record.seq}"), tombstone)]
+
+
+def initial_seq(cache: Knowledge, name: str) -> int:
+    """Return a new pool's starting history sequence number: beyond any deleted pool of the same name, or else 0."""
+    return max((each.seq + HISTORY_KEPT for each in cache.deleted_pools().values() if each.name == name), default=0)
+
+
+def expire(cache: Knowledge, wall_ms: int) -> list[Batch]:
+    """Return batches that remove the oldest deleted pool's history, then its tombstone, if it is due for removal.
+
+    It is due after RETENTION_MS or beyond MAX_DELETED_POOLS. Removing one history per pass avoids delaying failovers.
+    """
+    tombstones = cache.deleted_pools()
+    if not tombstones:
+        return []
+    key, oldest = min(tombstones.items(), key=lambda item: item[1].expires_ms)
+    if oldest.expires_ms > wall_ms and len(tombstones) <= MAX_DELETED_POOLS:
+        return []
+    # During a rollback, an earlier version may have recreated the pool and reused these numbers.
+    in_use = [each.seq for each in tombstones.values() if each.name == oldest.name and each is not oldest]
+    if live := cache.pools.get(oldest.name):
+        in_use.append(live.seq)
+    unused = set(_ring(oldest.seq)).difference(*map(_ring, in_use))
+    writes = [Write(HistoryPlace("pool", oldest.name, seq), None) for seq in sorted(unused)]
+    writes.append(Write(SpecPlace(DELETED_POOL_KIND, key), None))
+    return [Batch(tuple(writes[start : start + WRITES_PER_BATCH])) for start in range(0, len(writes), WRITES_PER_BATCH)]
+
+
+def _ring(last: int) -> range:
+    return range(max(1, last - HISTORY_KEPT + 1), last + 1)

@@ -1,0 +1,134 @@
+"""Tracks the health of a failover group's gateways over time, applying hold-down timers and flap damping.
+
+Pools that need the same address families and features share one tracker.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fsm.features import Needs, restricted
+from fsm.records import EdgeGatewaySpec
+from fsm.types import FLAP_MOVE_AFTER_MS, PARTIAL_AFTER_MS, SUSPECT_MOVE_AFTER_MS, Judgement
+from fsm.witness import IS_DOWN, GatewayView, World, restless, view_gateway
+from orchestrator.store.rate_limit import Pace
+
+_NO_EVIDENCE: Mapping[str, str] = {}
+
+
+class GatewayHealth:
+    """Adds hold-down timers and flap damping to the instantaneous gateway health from `fsm.witness`."""
+
+    def __init__(self, needs: Needs) -> None:
+        self._needs = needs
+        self.views: dict[str, GatewayView] = {}
+        self.ready_since_s: dict[str, float] = {}
+        self.answering_since_s: dict[str, float] = {}
+        self.restless: set[str] = set()
+        """Gateways that could take pools, but whose readiness changes too often."""
+        self._evaluated: tuple[tuple[object, ...], dict[str, GatewayView]] = (), {}
+        """The inputs of the last evaluation, without heartbeat ages, and its result."""
+        self._summaries: dict[str, GatewayView] = {}
+        self._answering: set[str] = set()
+        self._partial_since_s: dict[str, float] = {}
+        self._flap_since_s: dict[str, float] = {}
+        self._rate_limit = Pace()
+        self._usable: set[str] = set()
+
+    def update(self, group: EdgeGatewaySpec, world: World, now: float) -> tuple[bool, bool]:
+        """Re-evaluate the health of the gateways in `group`, and return two flags that say what changed.
+
+        The first is True if any gateway's health changed, so all the group's pools need reconciling. The second is True
+        if the set of gateways that answer probes changed, which affects only pools that are being moved.
+        """
+        self.restless = set()
+        evaluated = self._evaluate(group, world)
+        standby = any(view.ready for view in evaluated.values())
+        views = {
+            name: self._damp_flapping(self._hold_down(view, now, standby), now) for name, view in evaluated.items()
+        }
+        summaries = {
+            n: self._summaries[n] if view is self.views.get(n) else _summary(view) for n, view in views.items()
+        }
+        for view in views.values():
+            if view.ready:
+                self.ready_since_s.setdefault(view.name, now)
+            else:
+                self.ready_since_s.pop(view.name, None)
+            if view.answers:
+                self.answering_since_s.setdefault(view.name, now)
+            elif view.judgement in IS_DOWN:
+                self.answering_since_s.pop(view.name, None)
+        answering = {name for name, view in views.items() if view.answers}
+        changed = summaries != self._summaries, answering != self._answering
+        self.views, self._summaries, self._answering = views, summaries, answering
+        return changed
+
+    def _evaluate(self, group: EdgeGatewaySpec, world: World) -> dict[str, GatewayView]:
+        """Each gateway's instantaneous health, cached while only heartbeat ages change."""
+        edges, nodes = [edge.name for edge in group.edges], [world.nodes[name] for name in group.gateways]
+        inputs = (
+            group,
+            world.drains,
+            [world.edges[name].heartbeat for name in edges],
+            [world.edge_reports.get(name) for name in edges],
+            [(sight.heartbeat, sight.record) for sight in nodes],
+            [world.node_reports.get(name) for name in group.gateways],
+        )
+        before, views = self._evaluated
+        if inputs != before:
+            relevant = restricted(world, self._needs)
+            views = {name: view_gateway(name, group, relevant) for name in group.gateways}
+            self._evaluated = inputs, views
+        aged = ((name, sight.age_s) for name, sight in zip(group.gateways, nodes, strict=True))
+        return {n: replace(views[n], suspect_s=age_s) if views[n].suspect_s else views[n] for n, age_s in aged}
+
+    def _damp_flapping(self, view: GatewayView, now: float) -> GatewayView:
+        """Return a gateway's health, marked unusable while the readiness that the gateway reports is flapping.
+
+        Each such change would otherwise rewrite every pool's failover plans. Changes observed by edges are not damped:
+        a gateway that recovers from being dead becomes a standby again without delay.
+        """
+        if not view.usable:
+            if view.judgement in (Judgement.HEALTHY, Judgement.SUSPECT):
+                self._usable.discard(view.name)
+        elif view.name not in self._usable:
+            if not self._rate_limit.allows(view.name, now):
+                self.restless.add(view.name)
+                return restless(view)
+            self._usable.add(view.name)
+        return view
+
+    def _hold_down(self, view: GatewayView, now: float, standby: bool) -> GatewayView:
+        """Return a gateway's health, hiding BGP flaps and failures seen by only some edges for a hold-down time.
+
+        Edges disagree briefly in every power cut, and reporting that would delay the failover. A session that drops
+        while packets pass usually returns soon, so a move would reset connections needlessly. The flap timer runs only
+        while there is a ready `standby`: after a shared outage, sessions return one by one.
+        """
+        partly, flaps = bool(view.down_at), view.judgement is Judgement.FLAP
+        if not _lasts(self._partial_since_s, view.name, partly, now, PARTIAL_AFTER_MS) and partly:
+            view = replace(view, down_at=())
+        if not _lasts(self._flap_since_s, view.name, flaps and standby, now, FLAP_MOVE_AFTER_MS) and flaps:
+            view = replace(view, judgement=Judgement.NONE)
+        return view
+
+
+def _lasts(since_s: dict[str, float], name: str, holds: bool, now: float, after_ms: int) -> bool:
+    """Whether `holds` has been continuously true for `after_ms`. Start times are kept in `since_s` under `name`."""
+    if not holds:
+        since_s.pop(name, None)
+        return False
+    return now - since_s.setdefault(name, now) >= after_ms / 1000
+
+
+def _summary(view: GatewayView) -> GatewayView:
+    """Return a gateway's health without raw observations and exact heartbeat age, for detecting relevant changes.
+
+    Details such as one late probe reply affect no stable pool, so they must not cause all pools to be reconciled.
+    """
+    return replace(
+        view,
+        suspect_s=float(view.suspect_s * 1000 >= SUSPECT_MOVE_AFTER_MS),
+        answers=view.answers or view.ready,
+        evidence=_NO_EVIDENCE,
+    )

@@ -1,0 +1,126 @@
+"""Runs one pool's state machine, and builds the etcd writes for its new state and its agents' desired state."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from fsm import core
+from fsm.conditions import observe
+from fsm.desired import pool_desired
+from fsm.effects import Write
+from fsm.evaluate import next_event
+from fsm.events import Event
+from fsm.places import DesiredPlace, MachineId, MachinePlace
+from fsm.pool_view import PoolView
+from fsm.records import EdgePool, NodePool, PoolRecord
+from fsm.types import Instant, PoolState
+from orchestrator.leader import deleted_pools
+from orchestrator.leader.writes import Batch
+from orchestrator.store.cache import Knowledge
+from orchestrator.store.keys import Keys
+
+TOLD_AT_ONCE = 80
+"""Desired-state writes per pool and transaction, below etcd's limit of 128 operations. The rest follow in the next."""
+
+
+class Settler:
+    """Runs pool state machines and builds the resulting etcd writes for the orchestrator `name`.
+
+    `term` returns the creation revision of that orchestrator's leader key.
+    """
+
+    def __init__(
+        self, name: str, keys: Keys, knowledge: Knowledge, wall_ms: Callable[[], int], term: Callable[[], int]
+    ) -> None:
+        self._name, self._keys, self._cache, self.wall_ms, self._term = name, keys, knowledge, wall_ms, term
+
+    def settle(
+        self,
+        machine: MachineId,
+        view: PoolView,
+        now: float,
+        counter: int,
+        first: Event | None = None,
+        changed: PoolRecord | None = None,
+    ) -> tuple[Batch | None, int]:
+        """Run a pool's state machine; returns the writes (None if there are none) and the new epoch counter.
+
+        For an operator's request, `first` is an event to apply first and `changed` a modified record to start from.
+        """
+        key = self._keys.machine(*machine)
+        if key in self._cache.problems:
+            return None, counter  # never overwrite a record that is corrupt or has another schema version
+        instant = Instant(now, self.wall_ms())
+        before = self._cache.records[machine.type].get(machine.name)
+        if before is None and (view.spec is None or view.spec.deleted):
+            return None, counter
+        record = changed or before or core.new_record(machine, instant, self._name, self._term())
+        if before is None:
+            record = replace(record, seq=deleted_pools.initial_seq(self._cache, machine.name))
+        record = core.resume(record, instant, self._name, self._term())
+        if record.state == PoolState.PENDING or any(r.needs_above for r in view.edge_reports.values()):
+            view = replace(view, contested=self._overlaps_other_pool(machine, view))
+        requested = iter([first] if first is not None else [])
+
+        def following(current: PoolRecord) -> Event | None:
+            return next(requested, None) or next_event(current, view)
+
+        step = core.settle(record, following, instant, counter)
+        after = observe(step.record, view)
+        place = MachinePlace(*machine)
+        writes = [write for write in step.effects if write.place != place or step.forgotten]
+        if step.forgotten:
+            writes = [*deleted_pools.final_writes(step, instant.wall_ms), *writes]
+        elif after != before:
+            writes.append(Write(place, after))
+        desired = self._desired(machine, None if step.forgotten else after, view)
+        base = self._cache.revisions.get(key, 0) if before is not None else 0
+        if len(desired) > TOLD_AT_ONCE and step.forgotten:
+            # Delete the record last: without it the remaining desired-state keys would be orphaned.
+            return Batch(tuple(desired[:TOLD_AT_ONCE]), machine, base, more=True), counter
+        writes += desired[:TOLD_AT_ONCE]
+        if not writes:
+            return None, counter
+        batch = Batch(tuple(writes), machine, base, after.epoch, after.seq, more=len(desired) > TOLD_AT_ONCE)
+        return batch, step.epoch_counter
+
+    def _overlaps_other_pool(self, machine: MachineId, view: PoolView) -> bool:
+        """Return whether an edge still has a routing command for another pool whose prefixes overlap this pool's.
+
+        The other pool may, for example, be in the process of deletion.
+        """
+        if view.spec is None:
+            return False
+        index = self._cache.told_prefixes()
+        return any(index.holders(prefix) - {machine} for prefix in view.spec.addresses)
+
+    def _desired(self, machine: MachineId, record: PoolRecord | None, view: PoolView) -> list[Write]:
+        """Return the etcd writes that update the agents' desired state for a pool.
+
+        If they exceed the per-transaction limit TOLD_AT_ONCE, they are sorted with the most urgent first.
+        """
+        stored = self._cache.desired(machine)
+        wanted = pool_desired(record, view.spec, view.group) if record and view.spec and view.group else {}
+        writes = [
+            Write(DesiredPlace(*agent, *machine), value)
+            for agent, value in wanted.items()
+            if stored.get(agent) != value
+        ]
+        writes += [Write(DesiredPlace(*agent, *machine), None) for agent in stored if agent not in wanted]
+        return writes if len(writes) <= TOLD_AT_ONCE else sorted(writes, key=_urgency)
+
+
+def _urgency(write: Write) -> int:
+    """Return the sort key of a desired-state write: edges first, then announcing gateways, other gateways, deletions.
+
+    Edge commands are deleted last, because the edge then drops the removal confirmation that the deletion depends on.
+    """
+    match write:
+        case Write(value=EdgePool()):
+            return 0
+        case Write(value=NodePool(announce=True)):
+            return 1
+        case Write(value=NodePool()):
+            return 2
+        case Write(place=DesiredPlace(role="node")):
+            return 3
+    return 4

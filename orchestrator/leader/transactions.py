@@ -1,0 +1,138 @@
+"""Commits the leader's writes as etcd transactions, each guarded by its leadership.
+
+A batch is atomic. Its outcome is either `Done`, with the revision, or `Failed`.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from fsm.effects import Done, Failed, FailureKind, Outcome, Write
+from fsm.places import CounterPlace, HistoryPlace
+from orchestrator.leader.writes import Batch
+from orchestrator.store.keys import Keys
+from orchestrator.store.port import (
+    MAX_TXN_OPS,
+    Delete,
+    Guard,
+    Indeterminate,
+    KeyValue,
+    ModifiedAt,
+    Op,
+    Put,
+    Refused,
+    Store,
+    StoreError,
+)
+from orchestrator.store.records import encode
+
+HISTORY_KEPT = 200
+"""History entries kept per state machine."""
+
+GUARD_FAILED = "transaction conflict: concurrent write or leadership lost"
+"""The failure reason when a record was modified concurrently or leadership was lost."""
+
+
+def operations(keys: Keys, write: Write) -> list[Op]:
+    """Return the etcd put or delete for a write, plus the deletion of any history entry that it rotates out."""
+    key = keys.at(write.place)
+    op = Delete(key) if write.value is None else Put(key, encode(write.value))
+    match write:
+        case Write(HistoryPlace(type_, name, seq)) if seq > HISTORY_KEPT and write.value is not None:
+            return [op, Delete(keys.history(type_, name, seq - HISTORY_KEPT))]
+    return [op]
+
+
+def chunks(batches: Iterable[Batch]) -> list[list[Batch]]:
+    """Group batches so that each group fits one transaction. An oversized batch is put alone and fails on commit."""
+    groups: list[list[Batch]] = []
+    remaining = 0
+    for batch in batches:
+        need = sum(map(_size, batch.writes)) + 1
+        if not groups or need > remaining:
+            groups.append([])
+            remaining = MAX_TXN_OPS - 1
+        groups[-1].append(batch)
+        remaining -= need
+    return groups
+
+
+def _size(write: Write) -> int:
+    """How many store operations a write consists of."""
+    match write:
+        case Write(HistoryPlace(seq=seq)) if seq > HISTORY_KEPT and write.value is not None:
+            return 2
+    return 1
+
+
+class Interpreter:
+    """Commits batches of writes to the store."""
+
+    def __init__(self, store: Store, keys: Keys) -> None:
+        self._store = store
+        self._keys = keys
+
+    async def commit(self, batches: Sequence[Batch], guard: Guard, counter_revision: int) -> tuple[Outcome, ...]:
+        """Commit the batches in one transaction; returns one outcome per batch, either all `Done` or all `Failed`.
+
+        `guard` proves leadership. If epochs are allocated, the counter's mod_revision must still be `counter_revision`.
+        """
+        try:
+            guards, ops = self._transaction(batches, guard, counter_revision)
+        except (ValueError, TypeError, RecursionError) as error:
+            return _failed(batches, FailureKind.PERMANENT, f"can't be written: {error}")
+        try:
+            result = await self._store.txn(guards, ops)
+        except Indeterminate as error:
+            return await self._read_back(batches, ops, str(error))
+        except (Refused, ValueError) as error:  # rejected by etcd or the client: too large, or a duplicate key
+            return _failed(batches, FailureKind.PERMANENT, str(error))
+        except StoreError as error:
+            return _failed(batches, FailureKind.RETRYABLE, str(error))
+        if not result.succeeded:
+            return _failed(batches, FailureKind.RETRYABLE, GUARD_FAILED)
+        return _done(batches, result.revision)
+
+    def _transaction(
+        self, batches: Sequence[Batch], guard: Guard, counter_revision: int
+    ) -> tuple[list[Guard], list[Op]]:
+        """Build the guards and operations. Raises ValueError or TypeError if a key or value cannot be encoded."""
+        guards: list[Guard] = [guard]
+        ops: list[Op] = []
+        epochs: list[Op] = []
+        for batch in batches:
+            if batch.machine:
+                guards.append(ModifiedAt(self._keys.machine(*batch.machine), batch.base_revision))
+            guards += [ModifiedAt(key, revision) for key, revision in batch.unchanged]
+            for write in batch.writes:
+                if write.place == CounterPlace():
+                    epochs = operations(self._keys, write)
+                else:
+                    ops += operations(self._keys, write)
+        if epochs:
+            guards.append(ModifiedAt(self._keys.epoch_counter, counter_revision))
+        return guards, ops + epochs
+
+    async def _read_back(self, batches: Sequence[Batch], ops: Sequence[Op], reason: str) -> tuple[Outcome, ...]:
+        """Determine whether an unacknowledged transaction was applied, by reading back one of its keys.
+
+        A pool record is preferred because it names its writer; a new leader could write identical values to other keys.
+        """
+        puts = [op for op in ops if isinstance(op, Put)]
+        records = [op for op in puts if op.key.startswith(self._keys.machines_prefix)]
+        sample = next(iter([*records, *puts]), None)
+        if sample is None:
+            return _failed(batches, FailureKind.RETRYABLE, reason)
+        try:
+            kv: KeyValue | None = await self._store.get(sample.key)
+        except StoreError as error:
+            return _failed(batches, FailureKind.RETRYABLE, f"{reason}; reading back: {error}")
+        if kv is not None and kv.value == sample.value:
+            return _done(batches, kv.mod_revision)
+        return _failed(batches, FailureKind.RETRYABLE, reason)
+
+
+def _done(batches: Sequence[Batch], revision: int) -> tuple[Outcome, ...]:
+    return tuple(Done(str(b.machine or ""), b.epoch, b.seq, revision) for b in batches)
+
+
+def _failed(batches: Sequence[Batch], kind: FailureKind, reason: str) -> tuple[Outcome, ...]:
+    return tuple(Failed(str(b.machine or ""), b.epoch, b.seq, kind, reason) for b in batches)

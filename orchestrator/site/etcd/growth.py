@@ -1,0 +1,62 @@
+"""Adds members to a running etcd cluster. Each starts as a learner, so a failure cannot cost the quorum."""
+
+from collections.abc import Sequence
+
+from fsm.ports import Clock
+from orchestrator.site.description import Decider
+from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
+from orchestrator.store.etcd_cluster import ClusterMember, open_cluster, serves
+from orchestrator.store.etcd_login import Login
+from orchestrator.store.port import StoreError
+
+ADD_WITHIN_S, RETRY_S = 90.0, 0.25
+
+
+def entry_of(host: Decider, members: Sequence[ClusterMember]) -> ClusterMember | None:
+    """Return an orchestrator host's entry in etcd's member list, if it has one."""
+    name, peer_url = member_name(host.name), url(host.public, PEER_PORT)
+    return next((each for each in members if each.name == name or peer_url in each.peer_urls), None)
+
+
+def non_voters(hosts: Sequence[Decider], members: Sequence[ClusterMember]) -> list[Decider]:
+    """Return the hosts that are not voting members. A learner comes first, because etcd allows only one."""
+    learners = [host for host in hosts if (entry := entry_of(host, members)) and entry.learner]
+    return learners + [host for host in hosts if entry_of(host, members) is None]
+
+
+async def add_member(host: Decider, endpoints: Sequence[str], clock: Clock, root: Login) -> None:
+    """Make `host` a voting member of the cluster whose voters are at `endpoints`.
+
+    It resumes an interrupted attempt. Raises TimeoutError with the last obstacle.
+    """
+    until_s, turn = clock.now() + ADD_WITHIN_S, 0
+    while True:
+        # Ask the members in turn: a follower forwards a promotion to the leader without the client's identity.
+        turn += 1
+        try:
+            obstacle = await _step(host, endpoints[turn % len(endpoints)], clock, root)
+        except StoreError as error:  # etcd also refuses changes for 5 s after a member has connected
+            obstacle = str(error)
+        if not obstacle:
+            return
+        if clock.now() >= until_s:
+            raise TimeoutError(obstacle)
+        await clock.sleep(RETRY_S)
+
+
+async def _step(host: Decider, endpoint: str, clock: Clock, root: Login) -> str:
+    """Add `host` to etcd as a learner, or promote it if it is one. Returns why it is not serving yet, or ""."""
+    own = url(host.public, CLIENT_PORT)
+    async with open_cluster([endpoint], clock, root) as cluster:
+        entry = entry_of(host, await cluster.members())
+        if entry is None:
+            await cluster.add_learner(url(host.public, PEER_PORT))
+            return "it has not started"
+        if entry.learner:
+            # The member restarts once to open its client port. As one of two voters, that would cost the quorum.
+            async with open_cluster([own], clock, root) as learner:
+                await learner.is_leader()
+            if not await cluster.is_leader():
+                return "it is still a learner"
+            await cluster.promote(entry)
+    return "" if await serves(own, clock, root) else "it does not serve clients"

@@ -1,0 +1,97 @@
+"""Adds and removes gateways in manifests and site files, keeping the operator's comments and layout."""
+
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import yaml
+
+from dataplane.host import atomic_file
+from orchestrator.config.problems import ConfigError, Problem
+from orchestrator.config.yaml_text import decode
+from orchestrator.intent.folder import read_files, read_now
+from orchestrator.intent.loader import Intent, read_intent
+from orchestrator.store.keys import EDGE_GATEWAY_KIND
+
+
+def valid_manifests(folder: Path) -> Intent:
+    """Read a manifest folder. Raises ConfigError if the orchestrator would reject it."""
+    intent = read_now(folder)
+    if not intent.ok:
+        raise ConfigError(intent.problems)
+    return intent
+
+
+def edit_group(folder: Path, group: str, gateway: str, *, member: bool, dry_run: bool = False) -> None:
+    """Add `gateway` to the EdgeGateway manifest named `group`, or remove it if `member` is False.
+
+    Raises OSError, and ConfigError if the result is invalid.
+    """
+    file = valid_manifests(folder).origins.get((EDGE_GATEWAY_KIND, group))
+    if file is None:
+        raise ConfigError([Problem(str(folder), "", "", "", f"has no EdgeGateway/{group}")])
+    files, name = read_files(folder), Path(file).name
+    if (folder / name).is_symlink():  # the join endpoint may write to the folder, so root must not follow links in it
+        raise ConfigError([Problem(str(folder / name), "", "", "", "is a link; replace it with the file")])
+    text = decode(files[name])
+    (spec,) = _specs(_compose(text), group)
+    files[name] = _edited(text, spec, gateway, member, quote=name.endswith(".json")).encode()
+    if problems := read_intent(files, str(folder)).problems:
+        raise ConfigError(problems)
+    if not dry_run:
+        atomic_file.write(folder / name, files[name], mode=0o644)
+
+
+def remove_from_site(file: Path, gateway: str) -> None:
+    """Remove a gateway from a valid site file. Raises OSError."""
+    text = decode(file.read_bytes())
+    root = next(node for node in _compose(text) if isinstance(node, yaml.MappingNode))
+    atomic_file.write(file.resolve(), _edited(text, root, gateway, False).encode(), mode=file.stat().st_mode & 0o777)
+
+
+def _compose(text: str) -> Iterable[yaml.Node]:
+    return yaml.compose_all(text.replace("\t", " "), yaml.SafeLoader)  # JSON may be indented with tabs
+
+
+def _field(node: yaml.Node, *path: str) -> yaml.Node:
+    """Return the node at a path of mapping keys, or an empty scalar."""
+    for name in path:
+        fields = node.value if isinstance(node, yaml.MappingNode) else ()
+        node = next((value for key, value in fields if key.value == name), yaml.ScalarNode("", ""))
+    return node
+
+
+def _specs(objects: Iterable[yaml.Node], group: str) -> Iterator[yaml.Node]:
+    """Yield the `spec` of the named EdgeGateway, which may be within a List."""
+    for node in objects:
+        if _field(node, "metadata", "name").value == group and _field(node, "spec", "gatewayASN").value:
+            yield _field(node, "spec")
+        elif isinstance(items := _field(node, "items"), yaml.SequenceNode):
+            yield from _specs(items.value, group)
+
+
+def _edited(text: str, parent: yaml.Node, name: str, member: bool, *, quote: bool = False) -> str:
+    """Return `text` with `name` present in, or absent from, the list `gateways` of the mapping `parent`."""
+    key, items = next((key, value) for key, value in parent.value if key.value == "gateways")
+    found = next((item for item in items.value if name in (item.value, _field(item, "name").value)), None)
+    if member == (found is not None):
+        return text
+    plain = name[0].isalpha() and len(name) > 1 and yaml.safe_load(name) == name  # not a number, date or boolean
+    new = name if plain and not quote else json.dumps(name)
+    kept = [text[item.start_mark.index : _end(item)] for item in items.value if item is not found]
+    if items.flow_style or not kept:
+        return f"{text[: key.end_mark.index]}: [{', '.join([*kept, new] if member else kept)}]{text[_end(items) :]}"
+    text = text.removesuffix("\n") + "\n"
+    after = text.index("\n", _end(found or items)) + 1
+    if found is not None:
+        dash = text.rindex("-", 0, found.start_mark.index)
+        return text[: text.rindex("\n", 0, dash) + 1] + text[after:]
+    line = text[text.rindex("\n", 0, items.start_mark.index) + 1 :]
+    return f"{text[:after]}{line[: line.index('-')]}- {new}\n{text[after:]}"
+
+
+def _end(node: yaml.Node) -> int:
+    """Return the offset after a node's last value. A block collection's own end mark is at the next token."""
+    while isinstance(node, yaml.CollectionNode) and not node.flow_style:
+        node = node.value[-1][1] if isinstance(node, yaml.MappingNode) else node.value[-1]
+    return int(node.end_mark.index)

@@ -1,0 +1,162 @@
+"""Derives the certificates and host bundles of a site from its site file and manifests.
+
+A host bundle is one file with the names, addresses, certificates and manifests that a host needs.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from dataplane.host import atomic_file
+from orchestrator.config.files import load
+from orchestrator.config.problems import ConfigError, Problem, quoted
+from orchestrator.config.yaml_text import MAX_BYTES, decode, escaped
+from orchestrator.intent.folder import read_files, read_now
+from orchestrator.intent.loader import Intent
+from orchestrator.site.description import Site
+from orchestrator.site.etcd.settings import member_name
+from orchestrator.site.etcd.state import check_members as check_members
+from orchestrator.site.etcd.state import member_options
+from orchestrator.site.host_bundle import (
+    MANIFEST_NAME,
+    RETAINED_FILE,
+    USERS,
+    Machine,
+    Pair,
+    Person,
+    Role,
+    as_yaml,
+)
+from orchestrator.store.auth import OWN, ROOT
+from orchestrator.store.certificates import CA
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A validated site with its manifests, from which certificates and host bundles are generated."""
+
+    site: Site
+    manifests: Mapping[str, str]
+    idle: tuple[str, ...]
+    """Edges and gateways that no manifest names yet."""
+    notes: tuple[str, ...] = ()
+    """Files and objects in the manifest folder that are skipped."""
+
+    def roles(self) -> Iterator[tuple[str, Role]]:
+        """Yield (host name, role) for each host in the order of installation: orchestrators, edges, then gateways."""
+        yield from ((each.name, "orchestrator") for each in self.site.orchestrators)
+        yield from ((name, "edge-agent") for name in self.site.edges)
+        yield from ((each.name, "node-agent") for each in self.site.gateways)
+
+    def hosts(self) -> dict[str, list[Role]]:
+        """Map each host's name to its roles, in the order of `roles`."""
+        found: dict[str, list[Role]] = {}
+        for name, role in self.roles():
+            found.setdefault(name, []).append(role)
+        return found
+
+    def certificates(self) -> dict[str, tuple[str, ...]]:
+        """Map the name of each required certificate to its subject alternative names."""
+        found = {
+            member_name(each.name): tuple(dict.fromkeys((each.address, each.public)))
+            for each in self.site.orchestrators
+        }
+        users = [f"{OWN}{USERS[role]}-{name}" for name, role in self.roles()]
+        users += [f"{OWN}operator-{each.name}" for each in self.site.operators]
+        return found | dict.fromkeys((ROOT, *users), ())
+
+    def machine(self, name: str, role: Role, pki: Path) -> Machine:
+        """Build a host's bundle with its certificates from the `pki` folder. Raises OSError."""
+
+        def text(file: str) -> str:
+            return atomic_file.read(pki / file).decode()
+
+        def pair(stem: str) -> dict[str, str]:
+            return {"cert": text(f"{stem}.pem"), "key": text(f"{stem}.key")}
+
+        is_orchestrator = role == "orchestrator"
+        operators = [each.name for each in self.site.operators if is_orchestrator and each.machine == name]
+        lans = [each for each in self.site.gateways if each.name == name]
+        agents = self.hosts()[name][1:] if is_orchestrator else []
+        has_folder = self.site.join is not None and self.site.join.host == name
+        return Machine.model_validate(
+            {
+                "schema": 1,
+                "name": name,
+                "role": role,
+                "orchestrators": self.site.orchestrators,
+                "ca": text(f"{CA}.pem"),
+                "login": Pair(**pair(f"{OWN}{USERS[role]}-{name}")),
+                "member": Pair(**pair(member_name(name))) if is_orchestrator else None,
+                "etcd": member_options(pki, name) if is_orchestrator else None,
+                "operator": Person(name=operators[0], **pair(f"{OWN}operator-{operators[0]}")) if operators else None,
+                "agent": {"role": agents[0], **pair(f"{OWN}{USERS[agents[0]]}-{name}")} if agents else None,
+                "lan": lans[0].model_dump(exclude={"name"}) if lans else None,
+                "manifests": self.manifests if is_orchestrator and not has_folder else {},
+            }
+        )
+
+
+def read(file: Path) -> Plan:
+    """Load and validate a site file and its manifests. Raises ConfigError listing every problem."""
+    site = load(file, Site)
+    folder = file.parent / site.manifests
+    intent = read_now(folder)
+    if not intent.ok:
+        raise ConfigError(intent.problems)
+    named: dict[str, list[tuple[str, str]]] = {"edges": [], "gateways": []}
+    for group in intent.edge_gateways:
+        named["edges"] += [(edge.name, group.name) for edge in group.edges]
+        named["gateways"] += [(gateway, group.name) for gateway in group.gateways]
+    declared = {"edges": site.edges, "gateways": tuple(each.name for each in site.gateways)}
+    problems = [
+        Problem(
+            str(file), "", field, quoted(", ".join(declared[field])), f"a list with {name}: EdgeGateway/{group} has it"
+        )
+        for field, pairs in named.items()
+        for name, group in pairs
+        if name not in declared[field] and not (site.join and field == "gateways")  # those may have joined by token
+    ]
+    for index, name in enumerate(declared["gateways"]):
+        if (revoked := revoked_certificate(file, name)).exists():
+            allowed = f"a new name: this one would make {revoked} valid again; delete that file once it has expired"
+            problems.append(Problem(str(file), "", f"gateways[{index}].name", quoted(name), allowed))
+    if not intent.edge_gateways:
+        allowed = "a folder with an EdgeGateway and an EIPPool at least"
+        problems.append(Problem(str(file), "", "manifests", quoted(site.manifests), allowed))
+    files = _files_to_ship(folder, intent)
+    if sum(map(len, files.values())) > MAX_BYTES // 2:
+        allowed = f"a folder with at most {MAX_BYTES // 2} bytes; copy a larger one to the orchestrators separately"
+        problems.append(Problem(str(file), "", "manifests", quoted(site.manifests), allowed))
+    allowed = "a folder of files with names such as web.yaml: letters, digits, '-', '_' and '.'"
+    misnamed = [name for name in files if not re.fullmatch(MANIFEST_NAME, name)]
+    problems += [Problem(str(file), "", "manifests", quoted(name), allowed) for name in misnamed]
+    if problems:
+        raise ConfigError(problems)
+    idle = [name for field, names in declared.items() for name in names if name not in dict(named[field])]
+    return Plan(site, {name: decode(data) for name, data in files.items()}, tuple(idle), intent.notes)
+
+
+def revoked_certificate(file: Path, gateway: str) -> Path:
+    """Return where `gateway remove` keeps the certificate of a gateway that was in the site file `file`."""
+    return file.parent / "pki" / f"{OWN}node-{gateway}.revoked"
+
+
+def _files_to_ship(folder: Path, intent: Intent) -> dict[str, bytes]:
+    """Return the manifest files to install on the orchestrators, as contents by file name.
+
+    Files that the manifest loader skipped may hold anything, so they are not copied. RETAINED_FILE lists their objects
+    instead, which keeps the leader from deleting them. It comes first, so that it is installed before any manifest
+    changes.
+    """
+    unused = {each.file for each in intent.skipped if not each.empty}
+    files = {name: data for name, data in read_files(folder).items() if name not in unused}
+    stubs = []
+    for (kind, full_name), file in sorted(intent.retained().items()):
+        namespace, _, name = full_name.rpartition(".")
+        stub = as_yaml({"kind": kind, "metadata": {"name": name, "namespace": namespace}})
+        stubs.append(
+            f"---\n# Defined in {escaped(file)}, which 'bgplb site apply' skipped. Move or remove that file.\n{stub}"
+        )
+    return {RETAINED_FILE: "".join(stubs).encode(), **files} if stubs else files

@@ -1,0 +1,76 @@
+"""Grants and revokes a gateway's access to etcd."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+
+from dataplane.wireguard.keys import parking_key
+from fsm.ports import Clock
+from fsm.records import Identity
+from orchestrator.store import auth
+from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd_auth import EtcdAuth
+from orchestrator.store.etcd_login import Tls
+from orchestrator.store.keys import IDENTITY_KIND, Keys
+from orchestrator.store.port import Delete, DeletePrefix, Op, Put, Refused
+from orchestrator.store.records import encode
+
+KEYS = Keys()
+
+
+@dataclass(frozen=True)
+class Access:
+    """Manages gateways' etcd users; `tls` must log in as root. Methods raise StoreError and can be repeated."""
+
+    endpoints: Sequence[str]
+    clock: Clock
+    tls: Tls | None
+
+    @asynccontextmanager
+    async def _connected(self) -> AsyncIterator[EtcdAuth]:
+        etcd = await EtcdAuth.connect(self.endpoints, self.clock, self.tls)
+        try:
+            if not etcd.enabled:
+                raise Refused("etcd's access control is off; 'bgplb init' or 'bgplb site apply' enables it")
+            yield etcd
+        finally:
+            await etcd.close()
+
+    async def users(self, gateway: str) -> list[str]:
+        """Return the gateway's etcd users, whether it joined by token or by host bundle."""
+        async with self._connected() as etcd:
+            plain = auth.agent(KEYS, "node", gateway).user
+            return [user for user in (await etcd.read()).users if user.partition("_")[0] == plain]
+
+    async def grant(self, gateway: str, user: str) -> None:
+        """Create `user` with the permissions of the gateway's node agent."""
+        async with self._connected() as etcd:
+            for step in auth.steps(await etcd.read(), [replace(auth.agent(KEYS, "node", gateway), user=user)], ()):
+                await etcd.do(step, {})
+
+    async def revoke(self, gateway: str) -> None:
+        """Delete the gateway's users and role, and cut off its tunnels and conntrack sync."""
+        async with self._connected() as etcd:
+            for user in await self.users(gateway):
+                await etcd.do(auth.DeleteUser(user), {})
+            await etcd.do(auth.DeleteRole(auth.agent(KEYS, "node", gateway).role), {})
+        store = EtcdStore(self.endpoints, self.clock, self.tls)
+        try:
+            await store.txn((), revocation(gateway))
+        finally:
+            await store.close()
+
+
+def revocation(gateway: str) -> list[Op]:
+    """Return the etcd operations that delete a gateway's registration and reports, and invalidate its public keys.
+
+    Deleting the record with those keys is not enough, because an edge keeps a tunnel through which it routes a pool. So
+    the record gets a WireGuard key that nobody holds, and no conntrack sync certificate. The leader deletes the record
+    once the gateway has no pools.
+    """
+    return [
+        Delete(KEYS.agent("node", gateway)),
+        Delete(KEYS.heartbeat("node", gateway)),
+        DeletePrefix(KEYS.observed_prefix("node", gateway)),
+        Put(KEYS.spec(IDENTITY_KIND, f"node.{gateway}"), encode(Identity("node", gateway, parking_key()))),
+    ]

@@ -1,0 +1,85 @@
+"""Admits a gateway: checks its token, creates its etcd user, adds it to the manifest and signs its certificate."""
+
+import asyncio
+from collections.abc import Callable
+from datetime import datetime
+from pathlib import Path
+
+import structlog
+
+from fsm.ports import Clock
+from orchestrator.kube.identity import LIFETIME
+from orchestrator.site.etcd.settings import etcd_section
+from orchestrator.site.gateway_lists import edit_group, valid_manifests
+from orchestrator.site.join.access import Access
+from orchestrator.site.join.protocol import KEY_ID_DIGITS, Applicant, Denied, JoinReply, JoinRequest, read_csr, user_of
+from orchestrator.site.join.registry import Member, Records, Registry
+from orchestrator.site.server import RECORDS, Server, read_server
+from orchestrator.store.auth import ROOT
+from orchestrator.store.certificates import CA, Authority
+from orchestrator.store.etcd_login import Tls
+
+
+class Admission:
+    """Handles gateways' join requests one at a time. Steps are idempotent, so a retry completes a partial join."""
+
+    def __init__(self, etc: Path, ca: bytes, ca_key: bytes, clock: Clock, today: Callable[[], datetime]) -> None:
+        self._etc, self._ca, self._clock, self._today = etc, (ca, ca_key), clock, today
+        self._registry = Registry(etc / RECORDS)
+        self._turn = asyncio.Lock()
+
+    async def process(self, request: JoinRequest) -> JoinReply:
+        """Answer a request. Raises Denied; or ConfigError, OSError or StoreError for a fault of the server."""
+        applicant = read_csr(request.csr)
+        async with self._turn:
+            with self._registry.locked() as records:
+                return await self._process(request, applicant, records)
+
+    async def _process(self, request: JoinRequest, applicant: Applicant, records: Records) -> JoinReply:
+        name, member, token = applicant.name, records.gateways.get(applicant.name), None
+        if any(key.startswith(applicant.key[:KEY_ID_DIGITS]) for key in records.revoked):
+            raise Denied(f"{name} was removed from the site; to join again, run 'bgplb reset' on it first")
+        if member is None or member.key != applicant.key:
+            token = records.authorise(request.token_id, request.token_secret, name, self._today())
+            member = Member(applicant.key)
+        server = read_server(self._etc)
+        if server is None:
+            raise Denied("joining is turned off in the server's site.yaml")
+        access = self._access(server)
+        if token is not None:
+            if name in records.gateways or name in _names_in_use(server) or await access.users(name):
+                fix = f"choose another with --name, or run 'bgplb gateway remove {name}' on the server"
+                raise Denied(f"the name {name} is taken; {fix}")
+            edit_group(server.manifests, server.group, name, member=True, dry_run=True)
+        hosts = [each.model_dump(exclude_defaults=True) for each in server.site.orchestrators]
+        if request.dry_run:
+            return JoinReply(hosts)
+        if token is not None:
+            token.used_by.append(name)
+            records.gateways[name] = member
+            self._registry.save(records)
+        await access.grant(name, user_of(name, member.key))  # also on renewal: etcd may have been restored
+        if not member.listed:  # only once, so that a renewal does not undo the operator's edit
+            edit_group(server.manifests, server.group, name, member=True)
+            member.listed = True
+            self._registry.save(records)
+        structlog.get_logger().info("gateway joined" if token else "certificate renewed", gateway=name)
+        authority = Authority(CA, self._today(), LIFETIME.days, self._ca)
+        return JoinReply(hosts, authority.certify(user_of(name, member.key), applicant.public_key))
+
+    def _access(self, server: Server) -> Access:
+        """Return etcd access as root, with a certificate that exists only in memory."""
+        root = Authority(CA, self._today(), 1, self._ca).issue(ROOT, ROOT)
+        tls = Tls(self._ca[0], root[f"{ROOT}.pem"].encode(), root[f"{ROOT}.key"].encode())
+        return Access(
+            etcd_section(server.site.orchestrators, self._etc, ROOT, server.name)["endpoints"], self._clock, tls
+        )
+
+
+def _names_in_use(server: Server) -> set[str]:
+    """Return the host names in the site file and the manifests."""
+    site = server.site
+    names = {*site.edges, *(each.name for each in site.orchestrators), *(each.name for each in site.gateways)}
+    for group in valid_manifests(server.manifests).edge_gateways:
+        names |= {*group.gateways, *(edge.name for edge in group.edges)}
+    return names

@@ -1,0 +1,133 @@
+"""The gateway's side of the join protocol.
+
+No secret is sent until the server's certificate is verified against the CA whose key digest is in the join token.
+"""
+
+import asyncio
+import os
+import ssl
+from dataclasses import dataclass
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+import aiohttp
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import Encoding
+from pydantic import TypeAdapter
+
+from fsm.wording import shown
+from orchestrator.intent.fields import Endpoint
+from orchestrator.site.description import JOIN_PORT
+from orchestrator.site.join.protocol import (
+    CA_PATH,
+    JOIN_PATH,
+    MAX_BODY_BYTES,
+    SERVER_NAME,
+    Denied,
+    JoinReply,
+    JoinRequest,
+    Unreachable,
+    pin_of,
+)
+
+CONNECT_S, REQUEST_S = 10.0, 60.0
+"""Timeouts of the TCP connect, and of a whole request, which includes the start of the socket-activated server."""
+
+
+@dataclass(frozen=True, slots=True)
+class Client:
+    """The address of a join endpoint. Requests raise Denied or Unreachable."""
+
+    host: str
+    port: int = JOIN_PORT
+
+    @classmethod
+    def parse(cls, text: str) -> "Client":
+        """Parse HOST, HOST:PORT or [IPV6]:PORT. Raises ValueError."""
+        if text.count(":") > 1 and "[" not in text:
+            return cls(str(ip_address(text)))
+        url = urlsplit(f"//{text}")
+        if url.netloc != text or "@" in text or url.port == 0:
+            raise ValueError(text)
+        return cls(TypeAdapter(Endpoint).validate_python(url.hostname), url.port or JOIN_PORT)
+
+    def __str__(self) -> str:
+        return self.host if self.port == JOIN_PORT else self._authority
+
+    @property
+    def _authority(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    async def fetch_ca(self, pin: str) -> str:
+        """Download the CA certificate over an unverified connection, and return it if it has the pinned key."""
+        data = await self._request("GET", CA_PATH, None, False)
+        try:
+            ca = x509.load_pem_x509_certificate(data)
+            ca.verify_directly_issued_by(ca)
+            if pin_of(ca) == pin:
+                return ca.public_bytes(Encoding.PEM).decode()  # drops any other certificate in the response
+        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+            pass
+        raise Denied(f"{self} has another CA than the token pins, so the token was not sent; check address and token")
+
+    async def join(self, ca: str, request: JoinRequest) -> JoinReply:
+        """Send a join request over TLS, verifying the server against the CA certificate `ca`, and return the reply."""
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.minimum_version, tls.hostname_checks_common_name = ssl.TLSVersion.TLSv1_3, False
+        tls.load_verify_locations(cadata=ca)
+        data = await self._request("POST", JOIN_PATH, msgspec.json.encode(request), tls)
+        try:
+            return msgspec.json.decode(data, type=JoinReply)
+        except msgspec.DecodeError as error:
+            raise Unreachable(f"{self} sent an unknown reply; install the server's version of bgplb") from error
+
+    async def _request(self, method: str, path: str, body: bytes | None, tls: ssl.SSLContext | bool) -> bytes:
+        url, data = f"https://{self._authority}{path}", b""
+        try:
+            async with (
+                aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(REQUEST_S), auto_decompress=False) as session,
+                session.request(
+                    method, url, data=body, ssl=tls, server_hostname=SERVER_NAME, allow_redirects=False
+                ) as response,
+            ):
+                while chunk := await response.content.read(MAX_BODY_BYTES - len(data)):
+                    data += chunk
+        except aiohttp.ClientConnectorCertificateError as error:
+            why = getattr(error.certificate_error, "verify_message", "invalid")
+            text = f"{self} failed verification against the site's CA ({why}), so nothing was sent"
+            raise Denied(f"{text}; check the address and both hosts' clocks") from error
+        except (aiohttp.ClientError, OSError) as error:
+            text = f"no bgplb server answers at {self._authority} ({reason(error)})"
+            raise Unreachable(f"{text}; check the address, and 'journalctl -u bgplb-join' there") from error
+        if response.status == 200:
+            return data
+        text = shown(data.decode(errors="replace"), 300)
+        if response.status == 403 and tls:
+            raise Denied(text)
+        known = response.status in (429, 503)
+        raise Unreachable(f"{self}: {text if known else f'HTTP status {response.status}; is it a bgplb server?'}")
+
+
+async def connect(host: str, port: int) -> str:
+    """Test a TCP connection and return the server's IP address. Raises Unreachable."""
+    try:
+        async with asyncio.timeout(CONNECT_S):
+            _, writer = await asyncio.open_connection(host, port, happy_eyeballs_delay=0.25)
+    except OSError as error:
+        fix = "check the address, and that the firewalls of the server and its provider allow that port"
+        raise Unreachable(f"cannot reach {host} on TCP port {port} ({reason(error)}); {fix}") from error
+    writer.close()
+    return str(writer.get_extra_info("peername")[0])
+
+
+def reason(error: Exception) -> str:
+    """Describe a connection error in a few words."""
+    if isinstance(error, aiohttp.ClientConnectorError):
+        error = error.os_error
+    if isinstance(error, ssl.SSLError):
+        return "TLS handshake failed"
+    if isinstance(error, OSError) and error.errno:
+        return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)
+    return "timed out" if isinstance(error, TimeoutError) else shown(str(error), 100) or "connection closed"

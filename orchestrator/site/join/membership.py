@@ -1,0 +1,76 @@
+"""What a gateway that joined by token keeps: the server's address, its name, its key and the site's CA."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from dataplane.host import atomic_file
+from orchestrator.config.files import load
+from orchestrator.config.problems import setting
+from orchestrator.config.sections import NODE_NAME, Section
+from orchestrator.intent.fields import Endpoint
+from orchestrator.kube.identity import USER
+from orchestrator.site.host_bundle import File, as_yaml
+from orchestrator.site.join.client import Client
+from orchestrator.site.join.protocol import (
+    MAX_NAME,
+    NAME_RULE,
+    Denied,
+    JoinReply,
+    JoinRequest,
+    Token,
+    make_csr,
+    user_for_key,
+)
+from orchestrator.store.certificates import check_pair
+from orchestrator.store.secret_files import read_secret
+
+FILE = "membership.yaml"
+
+
+class _Saved(Section):
+    name: str = setting(..., "Name of this gateway", allowed=NAME_RULE, pattern=NODE_NAME, max_length=MAX_NAME)
+    server: Endpoint = setting(..., "The server that renews its certificate", allowed="an IP address or a host name")
+    port: int = setting(..., "TCP port of the join endpoint", allowed="1 to 65535", ge=1, le=65535)
+
+
+@dataclass(frozen=True, repr=False)
+class Membership:
+    """A gateway's identity, with the CA certificate and the private key in PEM."""
+
+    server: Client
+    name: str
+    ca: str
+    key: str
+
+    @classmethod
+    def read(cls, etc: Path) -> "Membership | None":
+        """Load the identity that `bgplb join` saved in `etc`; None if absent. Raises ConfigError and OSError."""
+        if not (etc / FILE).exists():
+            return None
+        saved = load(etc / FILE, _Saved)
+        ca, key = atomic_file.read(etc / "ca.pem"), read_secret(etc / f"{USER}{saved.name}.key")
+        return cls(Client(saved.server, saved.port), saved.name, ca.decode(), key.decode())
+
+    @property
+    def certificate_file(self) -> str:
+        """The file name of this gateway's client certificate in the configuration directory."""
+        return f"{USER}{self.name}.pem"
+
+    def files(self) -> dict[str, File]:
+        """Return the CA certificate, private key and join settings to install, by file name.
+
+        The settings come last, so that their presence on disk implies that of the other files.
+        """
+        saved = as_yaml({"name": self.name, "server": self.server.host, "port": self.server.port})
+        return {"ca.pem": File(self.ca), f"{USER}{self.name}.key": File(self.key, secret=True), FILE: File(saved)}
+
+    async def request(self, token: Token | None = None, *, dry_run: bool = False) -> JoinReply:
+        """Ask the server for a certificate, and verify it. Raises Denied and Unreachable."""
+        key, proof = self.key.encode(), (token.id, token.secret) if token else ("", "")
+        reply = await self.server.join(self.ca, JoinRequest(make_csr(self.name, key), *proof, dry_run))
+        if not dry_run:
+            try:
+                check_pair(reply.certificate, self.key, self.ca, user_for_key(self.name, key))
+            except ValueError as error:
+                raise Denied(f"{self.server} did not send {error}") from error
+        return reply

@@ -1,0 +1,126 @@
+"""The token format and the messages that a gateway and the join endpoint exchange over HTTPS."""
+
+import re
+from dataclasses import dataclass, field
+from hashlib import sha256
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
+from cryptography.x509.oid import NameOID
+
+from orchestrator.config.sections import NODE_NAME
+from orchestrator.kube.identity import USER, asked_by
+
+SERVER_NAME = "join.bgplb.invalid"
+"""The DNS name in the endpoint's certificate. No other certificate has it, so no member can pose as the endpoint."""
+CA_PATH, JOIN_PATH = "/v1/ca", "/v1/join"
+MAX_BODY_BYTES = 8192
+KEY_ID_DIGITS, MAX_NAME = 12, 40
+"""With the prefix of the user name they fill the 64 characters of an X.509 common name."""
+NAME_RULE = f"DNS labels of a-z, 0-9 and '-', joined by dots, {MAX_NAME} characters at most"
+
+
+class Denied(Exception):
+    """The request or the server's identity was rejected. The message is for the operator and contains no secret."""
+
+
+class Unreachable(Exception):
+    """The other side did not answer, or cannot process the request now."""
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    """A join token. `id` is public, and `pin` is the SHA-256 of the public key of the site's CA."""
+
+    id: str
+    secret: str = field(repr=False)
+    pin: str
+
+    @classmethod
+    def parse(cls, text: str) -> "Token":
+        """Parse ID.SECRET.PIN. Raises ValueError, without quoting the text."""
+        found = re.fullmatch(r"([0-9a-f]{8})\.([0-9a-f]{32})\.([0-9a-f]{64})", text.strip())
+        if found is None:
+            raise ValueError("not a token: it has 8, 32 and 64 hex digits, joined by dots; copy the whole line again")
+        return cls(*found.groups())
+
+    def text(self) -> str:
+        """Return the token as the operator copies it."""
+        return f"{self.id}.{self.secret}.{self.pin}"
+
+
+class JoinRequest(msgspec.Struct, frozen=True):
+    """Asks for a gateway certificate. A gateway that has joined needs no token: its key signs the CSR."""
+
+    csr: str
+    token_id: str = ""
+    token_secret: str = ""
+    dry_run: bool = False
+
+
+class JoinReply(msgspec.Struct, frozen=True):
+    """The site's etcd hosts as in site.yaml, and the certificate unless the request was a dry run."""
+
+    orchestrators: list[dict[str, str]]
+    certificate: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Applicant:
+    """The gateway name and public key from a verified CSR. `key` is the SHA-256 of the public key."""
+
+    name: str
+    key: str
+    public_key: ec.EllipticCurvePublicKey
+
+
+def is_name(name: str) -> bool:
+    """Return whether a gateway can join under this name."""
+    return len(name) <= MAX_NAME and re.fullmatch(NODE_NAME, name) is not None
+
+
+def user_of(name: str, key: str) -> str:
+    """Return the etcd user for a gateway name and key digest.
+
+    etcd identifies clients by common name alone. With the digest in it, a reused name is a different user.
+    """
+    return f"{USER}{name}_{key[:KEY_ID_DIGITS]}"
+
+
+def pin_of(ca: x509.Certificate) -> str:
+    """Return the SHA-256 of a certificate's public key."""
+    return _digest(ca.public_key())
+
+
+def _digest(key: PublicKeyTypes) -> str:
+    return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
+
+
+def user_for_key(name: str, key: bytes) -> str:
+    """Return the etcd user for a gateway name and PEM private key. Raises ValueError for an invalid key."""
+    return user_of(name, _digest(load_pem_private_key(key, None).public_key()))
+
+
+def make_csr(name: str, key: bytes) -> str:
+    """Build a gateway's certificate request from its PEM private key."""
+    return asked_by(user_for_key(name, key).removeprefix(USER), key).decode()
+
+
+def read_csr(text: str) -> Applicant:
+    """Verify that a CSR is signed by its key and asks only for that key's gateway user. Raises Denied."""
+    try:
+        csr = x509.load_pem_x509_csr(text.encode())
+        key, subject = csr.public_key(), [(part.oid, part.value) for part in csr.subject]
+        signed = csr.is_signature_valid
+    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
+        raise Denied("the certificate request is not in PEM format") from None
+    if not (signed and isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1"):
+        raise Denied("the certificate request must be signed with its own P-256 key")
+    name = str(subject[0][1]).removeprefix(USER).rpartition("_")[0] if subject else ""
+    if not is_name(name) or subject != [(NameOID.COMMON_NAME, user_of(name, _digest(key)))]:
+        raise Denied("a token admits gateways only, and the certificate request is not a gateway's")
+    return Applicant(name, _digest(key), key)

@@ -1,0 +1,107 @@
+"""The server's record of join tokens, joined gateways and revoked keys. It holds digests only, no secrets."""
+
+import errno
+import fcntl
+import hmac
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from hashlib import sha256
+from pathlib import Path
+
+import msgspec
+
+from dataplane.host import atomic_file
+from orchestrator.site.join.protocol import Denied, Token
+
+KEEP_EXPIRED = timedelta(days=30)
+NEW_TOKEN = "run 'bgplb token create' on the server for a new one"  # noqa: S105
+
+
+class TokenRecord(msgspec.Struct):
+    """An issued token. `uses` limits the number of gateways and `name` their name; 0 and "" mean no limit."""
+
+    digest: str
+    expires: datetime
+    uses: int = 0
+    name: str = ""
+    revoked: bool = False
+    used_by: list[str] = []
+
+    def state(self, now: datetime) -> str:
+        """Return "valid", "revoked", "expired" or "used up"."""
+        if self.revoked:
+            return "revoked"
+        if now >= self.expires:
+            return "expired"
+        return "used up" if 0 < self.uses <= len(self.used_by) else "valid"
+
+
+class Member(msgspec.Struct):
+    """A joined gateway: the digest of its public key, and whether it has been added to the EdgeGateway manifest."""
+
+    key: str
+    listed: bool = False
+
+
+class Records(msgspec.Struct):
+    """Tokens by ID, gateways by name, and the key digests of removed gateways."""
+
+    tokens: dict[str, TokenRecord] = {}
+    gateways: dict[str, Member] = {}
+    revoked: list[str] = []
+
+    def add_token(self, token: Token, now: datetime, ttl: timedelta, uses: int = 0, name: str = "") -> None:
+        """Record a new token, and forget those that expired long ago."""
+        self.tokens = {id_: each for id_, each in self.tokens.items() if each.expires + KEEP_EXPIRED > now}
+        self.tokens[token.id] = TokenRecord(_digest(token.secret), now + ttl, uses, name)
+
+    def authorise(self, id_: str, secret: str, name: str, now: datetime) -> TokenRecord:
+        """Return the token's record if it admits a gateway called `name`. Raises Denied."""
+        found = self.tokens.get(id_)
+        if found is None or not hmac.compare_digest(found.digest, _digest(secret)):
+            raise Denied(f"the token is wrong: the server does not know it; {NEW_TOKEN}")
+        if (state := found.state(now)) != "valid":
+            raise Denied(f"the token {id_} {'has' if state == 'expired' else 'is'} {state}; {NEW_TOKEN}")
+        if found.name not in ("", name):
+            raise Denied(f"the token {id_} is for the name {found.name}, not {name}; use --name {found.name}")
+        return found
+
+
+def _digest(secret: str) -> str:
+    return sha256(secret.encode()).hexdigest()
+
+
+class Registry:
+    """The file that records join tokens, joined gateways and revoked keys. Methods raise OSError.
+
+    It is shared by CLI commands, which run as root, and the unprivileged service that answers join requests.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._file = folder, folder / "registry.json"
+
+    @contextmanager
+    def locked(self) -> Iterator[Records]:
+        """Yield the token and gateway records under an exclusive file lock."""
+        descriptor = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield self.read()
+        finally:
+            os.close(descriptor)
+
+    def read(self) -> Records:
+        """Read the token and gateway records, which are empty if the file does not exist."""
+        try:
+            return msgspec.json.decode(atomic_file.read(self._file), type=Records)
+        except FileNotFoundError:
+            return Records()
+        except msgspec.DecodeError as error:
+            raise OSError(errno.EINVAL, f"damaged ({error}); restore it from a backup", str(self._file)) from error
+
+    def save(self, records: Records) -> None:
+        """Atomically write the token and gateway records. Call it within `locked`."""
+        folder, text = self._folder.stat(), msgspec.json.format(msgspec.json.encode(records))
+        atomic_file.write(self._file, text + b"\n", owner=(folder.st_uid, folder.st_gid) if os.geteuid() == 0 else None)

@@ -1,0 +1,65 @@
+"""The files of a server that `bgplb init` sets up: a site folder, the first manifest, and the join records."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from orchestrator.config.files import load
+from orchestrator.intent.manifests import GROUP
+from orchestrator.site.description import Decider, Join, Site
+from orchestrator.site.host_bundle import MANIFESTS, as_yaml
+
+SITE_FILE, RECORDS, GROUP_FILE = "site/site.yaml", "join", f"{MANIFESTS}/gateways.yaml"
+"""Paths within the configuration directory."""
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """The host that gateways join. `address` is on its interface; `endpoint` is its public address or host name."""
+
+    name: str
+    address: str
+    endpoint: str
+    port: int
+    group: str
+    manifests: Path
+    site: Site
+
+
+def read_server(etc: Path) -> Server | None:
+    """Return this host's server settings, or None if `bgplb init` has not run here. Raises ConfigError."""
+    file = etc / SITE_FILE
+    if not file.exists() or (site := load(file, Site)).join is None:
+        return None
+    join, manifests = site.join, Path(os.path.normpath(file.parent / site.manifests))
+    host = next(each for each in site.orchestrators if each.name == join.host)
+    return Server(host.name, host.address, host.public, join.port, join.group, manifests, site)
+
+
+def site_text(host: Decider, join: Join) -> str:
+    """Return the site file of a new server."""
+    site = {
+        "orchestrators": [host.model_dump(exclude_defaults=True)],
+        "edges": [host.name],
+        "gateways": [],
+        "operators": [{"name": "admin", "machine": host.name}],
+        "manifests": f"../{MANIFESTS}",
+        "join": join.model_dump(),
+    }
+    return (
+        f"# After a change, run 'bgplb init' again. Gateways that join by token are not listed here.\n{as_yaml(site)}"
+    )
+
+
+def group_text(server: Server) -> str:
+    """Return the EdgeGateway manifest of a new server."""
+    spec = {
+        "edges": [{"name": server.name, "endpoint": server.endpoint, "asn": 64512}],
+        "gateways": [],
+        "gatewayASN": 64513,
+        "failover": {"profile": "wan"},
+    }
+    group = {"apiVersion": f"{GROUP}/v1alpha1", "kind": "EdgeGateway", "metadata": {"name": server.group}, "spec": spec}
+    return (
+        f"# Edits apply at once. 'bgplb join' and 'bgplb gateway remove' change only spec.gateways.\n{as_yaml(group)}"
+    )

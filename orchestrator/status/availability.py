@@ -1,0 +1,91 @@
+"""Derives whether each pool is served from the agents' reports, so that status is correct without a leader.
+
+A pool's owner is the gateway that serves its addresses.
+"""
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+from fsm.availability import UNSERVED_CONDITIONS, for_pool, path_conditions
+from fsm.features import Needs, gateways_for, needs_of, restricted
+from fsm.records import EdgeGatewaySpec, PoolRecord
+from fsm.service import SERVICE_DEGRADED, service_conditions
+from fsm.types import Heartbeat, Probe
+from fsm.witness import GatewayView, World, view_gateway
+from orchestrator.store.cache import Knowledge
+
+_DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED}
+
+
+class Availability:
+    """Evaluates the health of pools and gateways from one snapshot of the edge and node agents' reports."""
+
+    def __init__(self, known: Knowledge, world: World) -> None:
+        self._known, self._world = known, world
+        self._views: dict[tuple[str, Needs], dict[str, GatewayView]] = {}
+
+    def of_pool(self, record: PoolRecord) -> dict[str, Any]:
+        """Return a pool's conditions and its serving gateway's health as status JSON, from the agents' reports.
+
+        `owner_judgement` is that gateway's health for the features this pool needs. `observed` is False if neither an
+        edge nor the gateway is reporting. `health_check` is the result of the pool's service check there, if it has
+        one.
+        """
+        spec = self._known.pool_specs().get(record.name)
+        group = self._known.groups().get(spec.gateway_ref) if spec is not None else None
+        if spec is None or group is None or record.owner is None or record.owner not in group.gateways:
+            return {"owner_judgement": None, "observed": True}
+        reports = self._known.said_by_gateways(record.id, group.gateways) if spec.checked else {}
+        _, gateways = gateways_for(
+            needs_of(spec), lambda needs: for_pool(self._gateways(group, needs), spec, reports), record.owner
+        )
+        owner = gateways[record.owner]
+        edges = [edge.name for edge in group.edges]
+        conditions = [
+            *path_conditions(spec, owner, edges, self._known.said_by_edges(record.id, edges)),
+            *service_conditions(record.owner, gateways, reports),
+            *(each for each in record.conditions if each.type not in _DERIVED),
+        ]
+        return {
+            "conditions": [asdict(condition) for condition in conditions],
+            "owner_judgement": str(owner.judgement),
+            "observed": bool(owner.by_edge) or owner.heard,
+            **({"health_check": str(owner.service)} if owner.service else {}),
+        }
+
+    def unproven(self, gateway: GatewayView, group: EdgeGatewaySpec) -> list[str]:
+        """Return warnings about a gateway that is ready but whose connectivity is not fully confirmed.
+
+        Either an edge's TCP probe or MTU-sized probe has never passed, or no host on the gateway's LAN replies. None of
+        these triggers a failover.
+        """
+        if not gateway.ready:
+            return []
+        found = []
+        for edge in gateway.by_edge:
+            report = self._world.edge_reports.get(edge)
+            seen = report.gateways.get(gateway.name) if report is not None else None
+            if seen is not None and seen.settled:
+                probes = {"TCP probe (port 443)": seen.new_connections, "full-size probe": seen.full_size}
+                found += [
+                    f"the {what} from {edge} has never passed" for what, r in probes.items() if r == Probe.UNKNOWN
+                ]
+        if self._alone_on_lan(gateway.name, group):
+            found.append("no host on its LAN answers; set lan.targets, or give every pool a healthCheck")
+        return found
+
+    def _alone_on_lan(self, name: str, group: EdgeGatewaySpec) -> bool:
+        report = self._world.node_reports.get(name)
+        if report is None or not report.lan_targets or report.lan_reached:
+            return False
+        peers = (self._world.nodes[other] for other in group.gateways if other != name)
+        expected = bool(report.lan_missed) or any(peer.heartbeat is Heartbeat.FRESH for peer in peers)
+        pools = (spec for spec in self._known.pool_specs().values() if spec.gateway_ref == group.name)
+        return expected and not all(spec.checked for spec in pools)
+
+    def _gateways(self, group: EdgeGatewaySpec, needs: Needs) -> Mapping[str, GatewayView]:
+        if (group.name, needs) not in self._views:
+            world = restricted(self._world, needs)
+            self._views[group.name, needs] = {name: view_gateway(name, group, world) for name in group.gateways}
+        return self._views[group.name, needs]

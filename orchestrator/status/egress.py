@@ -1,0 +1,154 @@
+"""Serialises NetworkGateways and egress policies as JSON for `bgplb status`, `fsm dump` and metrics. Does no I/O.
+
+An attachment is the connection of a tenant's network (VPC) to a VRF on a compute node.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from fsm import segments
+from fsm.policy.core import current
+from fsm.policy.table import CONFIRMED, SERVED
+from fsm.policy.view import PolicyView, display_name
+from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PolicyTransition, PoolRecord, PoolSpec
+from orchestrator.daemon.clock import iso
+from orchestrator.status.records import Reader
+from orchestrator.store.cache import Knowledge
+from orchestrator.store.egress import policy_view
+from orchestrator.store.keys import EGRESS_POLICY_KIND, NETWORK_GATEWAY_KIND, Keys
+from orchestrator.store.port import Change
+
+Json = dict[str, Any]
+
+
+def node_prefixes(keys: Keys) -> tuple[str, str]:
+    """Return the etcd key prefixes of the nodes' observed and desired state, on which egress policy states depend."""
+    return f"{keys.observed_all_prefix}node/", f"{keys.desired_all_prefix}node/"
+
+
+def leaving(reader: Reader, pool: str | None = None, history: int = 0) -> Json:
+    """Return the egress part of `fsm dump`: NetworkGateways under `ways_out`, and egress policies under `policies`.
+
+    Each policy includes its last `history` transitions, without its pool's failovers. If `pool` is given, only the
+    NetworkGateways and policies that use that pool are returned.
+    """
+    keys = reader.keys
+    gateways = reader.all(f"{keys.specs_prefix}{NETWORK_GATEWAY_KIND}/", NetworkGatewaySpec)
+    policies = reader.all(f"{keys.specs_prefix}{EGRESS_POLICY_KIND}/", EgressPolicySpec)
+    if pool is not None:
+        gateways = {name: gateway for name, gateway in gateways.items() if gateway.pool == pool}
+        policies = {name: policy for name, policy in policies.items() if policy.gateway in gateways}
+    needed = (keys.specs_prefix, keys.machines_prefix, *node_prefixes(keys)) if gateways or policies else ()
+    items = (kv for key, kv in reader.items.items() if key.startswith(needed))
+    known = Knowledge(keys, 0.0)
+    known.apply((Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in items), 0.0)
+    reader.problems += known.problems.values()
+    view, count = policy_view(known), Counter(policy.gateway for policy in policies.values())
+    return {
+        "ways_out": [
+            _gateway(gateway, known.pool_specs().get(gateway.pool), known.pools.get(gateway.pool), count[name])
+            for name, gateway in gateways.items()
+        ],
+        "policies": [_machine(policy, view, history) for policy in policies.values()],
+    }
+
+
+def _machine(policy: EgressPolicySpec, view: PolicyView, history: int) -> Json:
+    state, message = current(policy, view)
+    gateway = view.gateways.get(policy.gateway)
+    pool = view.pools.get(gateway.pool) if gateway else None
+    return shown_policy(policy, gateway) | {
+        "state": state,
+        "message": message,
+        "pool": gateway.pool if gateway else None,
+        "gateway": pool.owner if pool else None,
+        "history": [_transition(entry) for entry in policy.history[-history:]] if history else [],
+    }
+
+
+def _transition(entry: PolicyTransition) -> Json:
+    return {
+        "seq": entry.seq,
+        "from": entry.from_state,
+        "to": entry.to_state,
+        "event": entry.event,
+        "cause": entry.cause,
+        "at": iso(entry.at_ms),
+        "network_gateway": entry.gateway or None,
+        "pool": entry.pool or None,
+        "pool_seq": entry.pool_seq,
+        "previous_pool_seq": entry.previous_pool_seq,
+    }
+
+
+def policy_states(known: Knowledge) -> Counter[str]:
+    """Count the egress policies in each state."""
+    view = policy_view(known)
+    return Counter(current(policy, view)[0] for policy in known.egress_policies().values())
+
+
+def summary(known: Knowledge) -> Json:
+    """Summarise the egress policies for the `tenants` section of `bgplb status`.
+
+    Its `unconfirmed` field groups the policies that are not confirmed to work by state, each group with the status
+    message of its first policy.
+    """
+    policies = {display_name(name): policy for name, policy in sorted(known.egress_policies().items())}
+    view, served = policy_view(known), 0
+    unconfirmed: dict[str, Json] = {}
+    for name, policy in policies.items():
+        state, message = current(policy, view)
+        served += state in SERVED
+        if state not in CONFIRMED:
+            unconfirmed.setdefault(state, {"policies": [], "message": message})["policies"].append(name)
+    return {
+        "policies": len(policies),
+        "no_way_out": [name for name, policy in policies.items() if not policy.gateway],
+        "no_node": [name for name, policy in policies.items() if policy.gateway and not policy.places],
+        "served": served,
+        "unconfirmed": unconfirmed,
+    }
+
+
+def inner_addresses(known: Knowledge) -> list[tuple[str, ...]]:
+    """List (inner address, policy, VPC, attachment, node) for every egress policy on each of its compute nodes.
+
+    An inner address is the source address with which a policy's packets reach the egress gateway.
+    """
+    gateways = known.network_gateways()
+    return [
+        (inner, display_name(policy.name), policy.vpc, policy.attachment, node)
+        for policy in known.egress_policies().values()
+        if policy.gateway in gateways
+        for node, place in policy.places.items()
+        for inner in segments.inner_addresses(gateways[policy.gateway].inner, place.number)
+    ]
+
+
+def _gateway(gateway: NetworkGatewaySpec, pool: PoolSpec | None, record: PoolRecord | None, policies: int) -> Json:
+    return {
+        "way_out": gateway.name,
+        "address": [prefix.partition("/")[0] for prefix in pool.addresses] if pool else [],
+        "sid": gateway.locator,
+        "state": record.state if record else "Pending",
+        "gateway": record.owner if record else None,
+        "standby": record.standby if record else None,
+        "policies": policies,
+    }
+
+
+def shown_policy(policy: EgressPolicySpec, gateway: NetworkGatewaySpec | None) -> Json:
+    """Serialise an egress policy. `inner` maps each compute node to its packets' source addresses at the gateway."""
+    blocks = gateway.inner if gateway is not None else ()
+    inner: Mapping[str, list[str]] = {
+        node: list(segments.inner_addresses(blocks, place.number)) for node, place in sorted(policy.places.items())
+    }
+    return {
+        "policy": display_name(policy.name),
+        "vpc": policy.vpc,
+        "attachment": policy.attachment,
+        "way_out": policy.gateway or None,
+        "nodes": sorted(policy.places),
+        "inner": inner,
+    }

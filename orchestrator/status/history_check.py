@@ -1,0 +1,76 @@
+"""Parses the history in an `fsm dump` and checks it against the state machine's invariants.
+
+An epoch is a number that rises with each assignment of a pool to a gateway, so that stale ones can be rejected.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from fsm.invariants import epochs_have_one_owner, epochs_rise, follows_the_table
+from fsm.places import MachineId
+from fsm.pool import POOL
+from fsm.records import HistoryEntry
+from orchestrator.config.problems import setting
+
+Histories = Mapping[str, Sequence[HistoryEntry]]
+"""The transitions of each state machine, oldest first."""
+NUMBER = "a whole number, 0 or more"
+
+
+class Transition(BaseModel):
+    """The fields of a history entry that the invariants use."""
+
+    model_config = ConfigDict(strict=True)
+
+    seq: int = setting(..., "Sequence number", allowed=NUMBER, ge=0)
+    from_state: str = setting(..., "State before", allowed="the name of a state", alias="from")
+    to_state: str = setting(..., "State after", allowed="the name of a state", alias="to")
+    event: str = setting(..., "What happened", allowed="the name of an event")
+    epoch: int = setting(..., "Epoch after it", allowed=NUMBER, ge=0)
+    owner: str | None = setting(..., "Owner after it", allowed="the name of a gateway, or null")
+    target: str | None = setting(..., "Where the pool is going", allowed="the name of a gateway, or null")
+
+    def entry(self) -> HistoryEntry:
+        """Convert this transition to a `HistoryEntry`. Fields that the invariant checks ignore are left empty."""
+        states, holders = (self.from_state, self.to_state), (self.owner, self.target)
+        return HistoryEntry(self.seq, *states, self.event, "", {}, self.epoch, *holders, at_ms=0)
+
+
+class Past(BaseModel):
+    """One state machine and its history."""
+
+    type: str = setting(..., "State machine type", allowed="a string, such as pool")
+    name: str = setting(..., "State machine name", allowed="a string")
+    history: list[Transition] = setting(..., "Its transitions, oldest first", allowed="a list of transitions")
+
+
+class Dump(BaseModel):
+    """Output of `bgplb fsm dump -o json --history N`."""
+
+    machines: list[Past] = Field(json_schema_extra={"allowed": "a list of machines, each with type, name and history"})
+
+    def histories(self) -> Histories:
+        """Return the transitions keyed by state machine ID."""
+        return {
+            str(MachineId(past.type, past.name)): [transition.entry() for transition in past.history]
+            for past in self.machines
+        }
+
+
+def read(dump: Any) -> Histories:
+    """Return each state machine's transitions from `fsm dump` JSON. Raises ValidationError if it is malformed."""
+    return Dump.model_validate(dump).histories()
+
+
+def violations(histories: Histories) -> list[str]:
+    """Check pool histories and return a message for each violated invariant.
+
+    Each epoch (ownership version) must have one owner, epochs must increase, and every transition must be in the pool's
+    transition table.
+    """
+    found = epochs_have_one_owner(histories)
+    for name, entries in histories.items():
+        found += [*epochs_rise(name, entries), *follows_the_table(name, entries, POOL.steps)]
+    return found

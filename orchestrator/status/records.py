@@ -1,0 +1,42 @@
+"""Decodes store records for display, tolerating corrupt ones."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from orchestrator.store.admission import admit
+from orchestrator.store.keys import Keys
+from orchestrator.store.port import KeyValue
+from orchestrator.store.records import RecordError, decode
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class Reader:
+    """Decodes records from a store snapshot and collects decoding errors in `problems`."""
+
+    items: Mapping[str, KeyValue]
+    keys: Keys
+    problems: list[str] = field(default_factory=list)
+
+    def all(self, prefix: str, type_: type[T]) -> dict[str, T]:
+        """Return all records under a prefix, keyed and sorted by the rest of their key."""
+        found: dict[str, T] = {}
+        for key in sorted(key for key in self.items if key.startswith(prefix)):
+            record = self.one(key, type_)
+            if record is not None:
+                found[key[len(prefix) :]] = record
+        return found
+
+    def one(self, key: str, type_: type[T]) -> T | None:
+        """Return the record at `key`, or None if it is missing or invalid."""
+        kv = self.items.get(key)
+        if kv is None:
+            return None
+        try:
+            found = admit(self.keys.parse(key), key, kv.value)
+            return found if isinstance(found, type_) else decode(kv.value, type_, key)
+        except (RecordError, ValueError) as error:
+            self.problems.append(str(error))
+            return None

@@ -1,0 +1,67 @@
+"""Initialises an empty etcd store: the first leader gives it an identifying UUID before writing any other state."""
+
+from collections.abc import Callable
+
+from fsm.ports import Clock
+from orchestrator.store.generation import Meta, Recollection
+from orchestrator.store.keys import Keys
+from orchestrator.store.port import CreatedAt, Guard, Indeterminate, Put, Store, Unavailable
+from orchestrator.store.records import encode
+
+LOOK_EVERY_S = 0.05
+
+
+class Founder:
+    """Initialises a new etcd store by writing its generation (the UUID that identifies it) to the `meta` key.
+
+    `leads` returns whether this orchestrator is the leader, and `guard` makes the write conditional on that. `used_by`
+    lists the registered agents that have used another store; if there are any, initialisation is left to the operator.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        keys: Keys,
+        clock: Clock,
+        recollection: Recollection,
+        leads: Callable[[], bool],
+        guard: Callable[[], Guard],
+        used_by: Callable[[], tuple[str, ...]],
+        new_meta: Callable[[], Meta],
+        log: Callable[..., None],
+    ) -> None:
+        self._store, self._keys, self._clock, self._recollection = store, keys, clock, recollection
+        self._leads, self._guard, self._used_by, self._new_meta = leads, guard, used_by, new_meta
+        self._log = log
+        self._logged: tuple[str, ...] = ()
+
+    @property
+    def founded(self) -> bool:
+        """Whether the store is known to be initialised: this daemon has read its generation UUID."""
+        return bool(self._recollection.generation)
+
+    async def run(self) -> None:
+        """Wait until the store is initialised, initialising it if this replica leads. Raises Refused, RecordError."""
+        while not self.founded:
+            try:
+                if not await self._recollection.learn(self._store) and self._leads():
+                    await self._initialise()
+            except (Unavailable, Indeterminate):
+                pass  # the next read shows whether the write was applied
+            await self._clock.sleep(LOOK_EVERY_S)
+        await self._recollection.write()
+
+    async def _initialise(self) -> None:
+        users = self._used_by()
+        if users:
+            if users != self._logged:
+                reason = "agents are bound to another store: run 'bgplb store accept' ('store init' if not yours)"
+                self._log("store not initialised", reason=reason, agents=list(users))
+            self._logged = users
+            return
+        meta = self._new_meta()
+        result = await self._store.txn(
+            [CreatedAt(self._keys.meta, 0), self._guard()], [Put(self._keys.meta, encode(meta))]
+        )
+        if result.succeeded:
+            self._log("store initialised", generation=meta.generation)

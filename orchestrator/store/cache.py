@@ -1,0 +1,453 @@
+"""Caches bgplb's etcd records in decoded form, updated from an etcd watch and from the leader's own writes."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from copy import copy
+from itertools import islice
+from types import MappingProxyType
+from typing import TypeVar, cast
+
+from fsm.effects import Write
+from fsm.kinds import machine_of
+from fsm.overlap import PrefixIndex
+from fsm.places import (
+    AgentPlace,
+    CounterPlace,
+    DesiredPlace,
+    HeartbeatPlace,
+    HistoryPlace,
+    MachineId,
+    MachinePlace,
+    ObservedPlace,
+    Place,
+    ReportPlace,
+    RequestPlace,
+    SpecPlace,
+)
+from fsm.records import (
+    AgentBase,
+    AgentRecord,
+    DeletedPool,
+    EdgeGatewaySpec,
+    EdgePool,
+    EdgePoolReport,
+    EdgeReport,
+    EgressPolicySpec,
+    EgressReport,
+    GatewayDrain,
+    GatewayEgress,
+    Identity,
+    NetworkGatewaySpec,
+    NodePool,
+    NodePoolReport,
+    NodeReport,
+    Notes,
+    PoolRecord,
+    PoolSpec,
+    Request,
+    Silence,
+    WayOut,
+)
+from fsm.types import Heartbeat
+from fsm.witness import Sight, World
+from orchestrator.store.admission import admit
+from orchestrator.store.keys import (
+    DELETED_POOL_KIND,
+    DRAIN_KIND,
+    EDGE_GATEWAY_KIND,
+    EGRESS_POLICY_KIND,
+    IDENTITY_KIND,
+    NETWORK_GATEWAY_KIND,
+    NOTES_KIND,
+    POOL_KIND,
+    Keys,
+)
+from orchestrator.store.port import Change
+from orchestrator.store.rate_limit import Pace
+from orchestrator.store.records import RecordError
+
+V = TypeVar("V")
+Stated = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec
+"""The specs that come from users' manifests."""
+
+DELETED_KEPT = 10_000
+BASES, ASKED, EVERY, LOOK = "bases", "asked", "every", "look"
+"""Work items other than one state machine: tunnel configs, requests, all state machines, and a health evaluation."""
+
+Touched = set[MachineId | str]
+"""The state machines and work items that a change makes due."""
+
+
+class Knowledge:
+    """Cache of the decoded records under the store prefix. Unreadable values are omitted and listed in `problems`."""
+
+    def __init__(self, keys: Keys, stale_after_s: float) -> None:
+        self._keys = keys
+        self._beats, self._histories = keys.heartbeats_prefix, keys.histories_prefix
+        self._stale_after_s = stale_after_s
+        self.specs: dict[tuple[str, str], object] = {}
+        self.records: defaultdict[str, dict[str, PoolRecord]] = defaultdict(dict)
+        """State machine records by type and name."""
+        self.timed: dict[MachineId, PoolRecord] = {}
+        """The records with a deadline or back-off, indexed separately because they are scanned on every pass."""
+        self.agents: dict[tuple[str, str], AgentRecord] = {}
+        self.reports: dict[tuple[str, str], EdgeReport | NodeReport] = {}
+        self.told_of: dict[tuple[str, str, MachineId], EdgePoolReport | NodePoolReport] = {}
+        """Per-pool agent reports, by role, agent and state machine."""
+        self.requests: dict[str, Request] = {}
+        self.epoch_counter = 0
+        """The last allocated epoch; 0 if the counter key is absent."""
+        self.highest_recorded = 0
+        """The highest epoch seen in any state machine record, including its failover plans."""
+        self.revisions: dict[str, int] = {}
+        self._deleted: dict[str, None] = {}
+        """The deleted keys in `revisions`, oldest first."""
+        self.problems: dict[str, str] = {}
+        self._of_kind: dict[str, Mapping[str, object]] = {}
+        """Specs by kind and name, built on demand and invalidated when one of that kind changes."""
+        self.bases: dict[DesiredPlace, AgentBase] = {}
+        """Each agent's tunnel and BGP configuration, per EdgeGateway."""
+        self.egress: dict[DesiredPlace, GatewayEgress | WayOut] = {}
+        """Desired egress state of gateways and compute nodes."""
+        self.drills: dict[DesiredPlace, Silence] = {}
+        """Pending requests for gateways to simulate a failure."""
+        self.attachments: dict[str, EgressReport] = {}
+        """Tenant network attachments by compute node."""
+        self._desired: dict[MachineId, dict[tuple[str, str], EdgePool | NodePool]] = {}
+        """Desired state by state machine, then by agent role and name."""
+        self._prefix_index: PrefixIndex[MachineId] | None = None
+        self._deferred: dict[str, Change] = {}
+        self._rate_limit = Pace()
+        self._throttled: dict[AgentPlace, Change] = {}
+        """Registration changes delayed by the rate limit."""
+        self._registered: dict[str, bytes | None] = {}
+        """The last applied value of each registration key."""
+        self._rejected_reports: set[tuple[str, str]] = set()
+        """Agents whose report was rejected. They count as down, since no report would look like no faults."""
+        self._beat_s: dict[tuple[str, str], float] = {}
+        self._fresh_since_s: dict[tuple[str, str], float] = {}
+
+    # ---- feeding ---------------------------------------------------------------------------------------------------
+
+    def defer(self, changes: Iterable[Change], now_s: float) -> None:
+        """Queue each etcd key's latest change until `catch_up`, so that a non-leader need not decode it yet.
+
+        Heartbeats are applied immediately, because their arrival time matters. State transition history is not cached.
+        """
+        for change in changes:
+            if change.key.startswith(self._beats):
+                self.apply((change,), now_s)
+            elif not change.key.startswith(self._histories):
+                self._deferred[change.key] = change
+
+    @property
+    def behind(self) -> bool:
+        """Whether deferred changes are waiting for `catch_up`."""
+        return bool(self._deferred)
+
+    def catch_up(self, now_s: float, most: int | None = None) -> Touched:
+        """Apply queued etcd changes to the cache, up to `most` if given. Returns the work items to reconcile."""
+        if most is None or most >= len(self._deferred):
+            taken, self._deferred = self._deferred, {}
+        else:
+            taken = {key: self._deferred.pop(key) for key in list(islice(self._deferred, most))}
+        return self.apply(taken.values(), now_s)
+
+    def apply(self, changes: Iterable[Change], now_s: float) -> Touched:
+        """Apply etcd watch events to the cache. Returns the state machines and other work items to reconcile."""
+        touched = self._late_registrations(now_s) if self._throttled else set()
+        for change in changes:
+            if change.key.startswith(self._histories):
+                continue  # not cached: every entry has a new key, so `revisions` would grow without bound
+            if change.mod_revision <= self.revisions.get(change.key, 0):
+                continue  # our own commit, known already
+            try:
+                place = self._keys.parse(change.key)
+            except ValueError:
+                continue
+            self._seen(change.key, change.mod_revision, gone=change.value is None)
+            if isinstance(place, HeartbeatPlace):
+                self._beat(place, change.value is not None, now_s)
+                continue
+            if isinstance(place, AgentPlace) and self._throttle(place, change, now_s):
+                continue
+            touched |= self._take(place, change)
+        return touched
+
+    def _throttle(self, place: AgentPlace, change: Change, now_s: float) -> bool:
+        """Hold back an agent's registration update if it exceeds the rate limit; return True if so. Deletions pass."""
+        self._throttled.pop(place, None)
+        if (
+            change.value is None
+            or self._registered.get(change.key) == change.value
+            or self._rate_limit.allows(place, now_s)
+        ):
+            self._registered[change.key] = change.value
+            return False
+        self._throttled[place] = change
+        return True
+
+    def _late_registrations(self, now_s: float) -> Touched:
+        """Apply held-back agent registrations that the rate limit now allows. Returns the work items to reconcile."""
+        due = [(place, change) for place, change in self._throttled.items() if self._rate_limit.allows(place, now_s)]
+        touched: Touched = set()
+        for place, change in due:
+            del self._throttled[place]
+            self._registered[change.key] = change.value
+            touched |= self._take(place, change)
+        return touched
+
+    def _beat(self, place: HeartbeatPlace, alive: bool, now_s: float) -> None:
+        who = (place.role, place.name)
+        if not alive:
+            self._beat_s.pop(who, None)
+            return
+        if now_s - self._beat_s.get(who, float("-inf")) >= self._stale_after_s:
+            self._fresh_since_s[who] = now_s
+        self._beat_s[who] = now_s
+
+    def _take(self, place: Place, change: Change) -> Touched:
+        self.problems.pop(change.key, None)
+        if isinstance(place, CounterPlace):
+            self._count(change)
+            return set()
+        value: object | None = None
+        if change.value is not None:
+            try:
+                value = admit(place, change.key, change.value)
+            except RecordError as error:
+                self.problems[change.key] = str(error)
+        if isinstance(place, ReportPlace):
+            refused = {(place.role, place.agent)} if change.key in self.problems else set()
+            self._rejected_reports = (self._rejected_reports - {(place.role, place.agent)}) | refused
+        return self._store(place, value)
+
+    def _count(self, change: Change) -> None:
+        """Cache the fencing epoch counter from etcd. A corrupt value is reported, and blocks allocating new epochs."""
+        try:
+            self.epoch_counter = int(change.value or b"0")
+        except ValueError:
+            self.epoch_counter = 0
+            hint = "delete it, and allocation resumes above the highest epoch in use"
+            self.problems[change.key] = f"{change.key}: not a number, so no epoch can be allocated: {hint}"
+
+    def _store(self, place: Place, value: object | None) -> Touched:
+        match place:
+            case SpecPlace(kind, name):
+                self._of_kind.pop(kind, None)
+                if kind == NOTES_KIND:
+                    return _put(self.specs, (kind, name), value, set())  # informational only
+                if kind in (NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND, DELETED_POOL_KIND):
+                    return _put(self.specs, (kind, name), value, {BASES})
+                return _put(self.specs, (kind, name), value, {BASES, machine_of(kind, name) or EVERY})
+            case CounterPlace():
+                self.epoch_counter = value if isinstance(value, int) else 0
+            case AgentPlace(role, name) if value is None and (role, name) not in self.agents:
+                return set()  # never applied, because of the rate limit
+            case AgentPlace(role, name):
+                fields = _significant_fields(value)
+                same = fields is not None and fields == _significant_fields(self.agents.get((role, name)))
+                return _put(self.agents, (role, name), value, set() if same else {BASES, EVERY})
+            case MachinePlace(type_, name):
+                machine = MachineId(type_, name)
+                if isinstance(value, PoolRecord):
+                    held = (value.epoch, *(plan.epoch for plan in value.plan))
+                    self.highest_recorded = max(self.highest_recorded, *held)
+                timed = isinstance(value, PoolRecord) and (value.deadline_s is not None or value.backoff_ms)
+                _put(self.timed, machine, value if timed else None, set())
+                return _put(self.records[type_], name, value, {machine})
+            case DesiredPlace(type="group"):
+                return _put(self.bases, place, value, {BASES})
+            case DesiredPlace(type="egress" | "tenant"):
+                return _put(self.egress, place, value, {BASES})
+            case DesiredPlace(type="drill"):
+                return _put(self.drills, place, value, {BASES})
+            case DesiredPlace(role, agent, type_, name):
+                self._prefix_index, machine = None, MachineId(type_, name)
+                desired = self._desired.setdefault(machine, {})
+                touched = _put(desired, (role, agent), value, {machine})
+                if not desired:
+                    del self._desired[machine]
+                return touched
+            case ReportPlace(role, agent):
+                return _put(self.reports, (role, agent), value, {LOOK})
+            case ObservedPlace(agent=agent, type="egress"):
+                return _put(self.attachments, agent, value, {BASES})
+            case ObservedPlace(role, agent, type_, name):
+                machine = MachineId(type_, name)
+                return _put(self.told_of, (role, agent, machine), value, {machine})
+            case RequestPlace(id_):
+                return _put(self.requests, id_, value, {ASKED})
+        return set()
+
+    def committed(self, writes: Iterable[Write], revision: int) -> Touched:
+        """Cache the leader's own committed writes ahead of the etcd watch. Returns the work items to reconcile.
+
+        Keys for which the watch has already delivered a later revision are skipped.
+        """
+        touched: Touched = set()
+        for write in writes:
+            key = self._keys.at(write.place)
+            if isinstance(write.place, HistoryPlace) or revision < self.revisions.get(key, 0):
+                continue
+            self._seen(key, revision, gone=write.value is None)
+            self.problems.pop(key, None)
+            touched |= self._store(write.place, write.value)
+        return touched
+
+    def _seen(self, key: str, revision: int, *, gone: bool) -> None:
+        """Record an etcd key's latest revision. Old deletions are forgotten, as no earlier event can still arrive."""
+        self.revisions[key] = revision
+        self._deleted.pop(key, None)
+        if gone:
+            self._deleted[key] = None
+            if len(self._deleted) > DELETED_KEPT:
+                oldest = next(iter(self._deleted))
+                del self._deleted[oldest], self.revisions[oldest]
+
+    # ---- asking ----------------------------------------------------------------------------------------------------
+
+    def snapshot(self) -> "Knowledge":
+        """Return a point-in-time copy that another thread can read safely."""
+        found = copy(self)
+        vars(found).update({name: dict(known) for name, known in vars(self).items() if isinstance(known, dict)})
+        found.records = defaultdict(dict, {type_: dict(records) for type_, records in self.records.items()})
+        found._desired = {machine: dict(desired) for machine, desired in self._desired.items()}
+        return found
+
+    @property
+    def pools(self) -> Mapping[str, PoolRecord]:
+        """The cached failover state of each address pool, such as its active and standby gateway, by pool name."""
+        return self.records["pool"]
+
+    def pool_specs(self) -> Mapping[str, PoolSpec]:
+        """Return the accepted EIPPool specs by name, including those being deleted."""
+        return self.specs_of("pool")
+
+    def specs_of(self, type_: str) -> Mapping[str, PoolSpec]:
+        """Return the address pool specs by name, including those being deleted. Empty unless `type_` is "pool"."""
+        return self._specs(POOL_KIND, PoolSpec) if type_ == "pool" else {}
+
+    def deleted_pools(self) -> Mapping[str, DeletedPool]:
+        """Return the tombstones of deleted pools, by the last segment of their etcd key."""
+        return self._specs(DELETED_POOL_KIND, DeletedPool)
+
+    def groups(self) -> Mapping[str, EdgeGatewaySpec]:
+        """Return the accepted EdgeGateway specs by name, including those being deleted."""
+        return self._specs(EDGE_GATEWAY_KIND, EdgeGatewaySpec)
+
+    def network_gateways(self) -> Mapping[str, NetworkGatewaySpec]:
+        """Return the accepted NetworkGateway specs by name."""
+        return self._specs(NETWORK_GATEWAY_KIND, NetworkGatewaySpec)
+
+    def egress_policies(self) -> Mapping[str, EgressPolicySpec]:
+        """Return the accepted NetworkEgressPolicy specs by NAMESPACE.NAME."""
+        return self._specs(EGRESS_POLICY_KIND, EgressPolicySpec)
+
+    def accepted(self) -> Mapping[str, Mapping[str, Stated]]:
+        """Return the specs accepted from manifests, by kind and name."""
+        return {
+            POOL_KIND: self.pool_specs(),
+            EDGE_GATEWAY_KIND: self.groups(),
+            NETWORK_GATEWAY_KIND: self.network_gateways(),
+            EGRESS_POLICY_KIND: self.egress_policies(),
+        }
+
+    def drains(self) -> Mapping[str, GatewayDrain]:
+        """Return the drain record of each gateway that an operator has drained, by gateway name."""
+        return self._specs(DRAIN_KIND, GatewayDrain)
+
+    def notes(self) -> Notes:
+        """Return the leader's last published status: configuration errors, orchestrator liveness, flapping gateways."""
+        return next(iter(self._specs(NOTES_KIND, Notes).values()), Notes())
+
+    def identities(self) -> dict[tuple[str, str], Identity]:
+        """Return the saved public key and LAN address of every agent ever seen with a key, by role and name."""
+        return {(s.role, s.name): s for s in self._specs(IDENTITY_KIND, Identity).values()}
+
+    def _specs(self, kind: str, type_: type[V]) -> Mapping[str, V]:
+        """Return the specs of one kind by name. The same read-only mapping is returned until one of them changes."""
+        found = self._of_kind.get(kind)
+        if found is None:
+            named = {n: spec for (k_, n), spec in self.specs.items() if k_ == kind and isinstance(spec, type_)}
+            found = self._of_kind[kind] = MappingProxyType(named)
+        return cast(Mapping[str, V], found)
+
+    def sight(self, role: str, name: str, now_s: float) -> Sight:
+        """Return the age and state (fresh, stale or expired) of an agent's heartbeat, and its registration.
+
+        `now_s` is the time at which the cache was last known to be in sync with etcd.
+        """
+        who = (role, name)
+        record, beat_s = self.agents.get(who), self._beat_s.get(who)
+        if record is None or beat_s is None or who in self._rejected_reports:
+            return Sight(Heartbeat.EXPIRED, record=record)
+        age_s = max(0.0, now_s - beat_s)
+        state = Heartbeat.FRESH if age_s < self._stale_after_s else Heartbeat.STALE
+        return Sight(state, age_s, self._fresh_since_s.get(who, 0.0), record)
+
+    def world(self, now_s: float) -> World:
+        """Collect the inputs for judging gateway health: agents' heartbeats and reports, and the drained gateways."""
+        names: dict[str, set[str]] = {"edge": set(), "node": set()}
+        for group in self.groups().values():
+            names["edge"] |= {edge.name for edge in group.edges}
+            names["node"] |= set(group.gateways)
+        return World(
+            edges={name: self.sight("edge", name, now_s) for name in names["edge"]},
+            nodes={name: self.sight("node", name, now_s) for name in names["node"]},
+            edge_reports={n: r for (_, n), r in self.reports.items() if isinstance(r, EdgeReport)},
+            node_reports={n: r for (_, n), r in self.reports.items() if isinstance(r, NodeReport)},
+            drains=self.drains(),
+        )
+
+    def stale_share(self, now_s: float) -> tuple[int, int]:
+        """Return the number of agents without a fresh heartbeat, and the number of registered agents."""
+        states = [self.sight(role, name, now_s).heartbeat for role, name in self.agents if role != "orchestrator"]
+        return sum(state is not Heartbeat.FRESH for state in states), len(states)
+
+    def desired(self, machine: MachineId) -> Mapping[tuple[str, str], EdgePool | NodePool]:
+        """Return the desired state that the leader published to each agent for the pool `machine`, by (role, name)."""
+        return self._desired.get(machine, {})
+
+    def orders(self, machine: MachineId, edges: Iterable[str]) -> dict[str, tuple[EdgePool, int]]:
+        """Return the desired state published to each of `edges` for the pool `machine`, with its etcd revision."""
+        desired = self.desired(machine)
+        return {
+            edge: (command, self.revisions.get(self._keys.desired("edge", edge, *machine), 0))
+            for edge in edges
+            if isinstance(command := desired.get(("edge", edge)), EdgePool)
+        }
+
+    def said_by_edges(self, machine: MachineId, edges: Iterable[str]) -> dict[str, EdgePoolReport]:
+        """Return the latest report of each of `edges` on the pool `machine`, omitting edges that have none."""
+        found = {edge: self.told_of.get(("edge", edge, machine)) for edge in edges}
+        return {edge: report for edge, report in found.items() if isinstance(report, EdgePoolReport)}
+
+    def said_by_gateways(self, machine: MachineId, gateways: Iterable[str]) -> dict[str, NodePoolReport]:
+        """Return the latest report of each of `gateways` on the pool `machine`, omitting gateways that have none."""
+        found = {gateway: self.told_of.get(("node", gateway, machine)) for gateway in gateways}
+        return {gateway: report for gateway, report in found.items() if isinstance(report, NodePoolReport)}
+
+    def told_prefixes(self) -> PrefixIndex[MachineId]:
+        """Return an index from each IP prefix in the edge routers' desired state to the pools that list it."""
+        if self._prefix_index is None:
+            prefixes: dict[str, set[MachineId]] = {}
+            for machine, desired in self._desired.items():
+                for value in desired.values():
+                    for prefix in value.prefixes if isinstance(value, EdgePool) else ():
+                        prefixes.setdefault(prefix, set()).add(machine)
+            self._prefix_index = PrefixIndex(prefixes)
+        return self._prefix_index
+
+
+def _significant_fields(agent: object | None) -> tuple[str, ...] | None:
+    """Return the fields of an agent's registration whose change triggers reconciliation; None if unregistered."""
+    return (agent.public_key, agent.lan_address, agent.incarnation) if isinstance(agent, AgentRecord) else None
+
+
+def _put(into: dict, key: object, value: object | None, touched: Touched) -> Touched:  # type: ignore[type-arg]
+    if value is None:
+        into.pop(key, None)
+    else:
+        into[key] = value
+    return touched

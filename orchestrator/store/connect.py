@@ -1,0 +1,113 @@
+"""Opens the store described by a configuration's `etcd` section."""
+
+import os
+import pwd
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from fsm.ports import Clock
+from orchestrator.config.sections import Etcd
+from orchestrator.store.etcd import EtcdStore, Login, Tls
+from orchestrator.store.secret_files import SecretFileError, read_password, read_secret
+
+UNIT_USER = "bgplb"
+"""The user in the orchestrator's systemd unit. Agents run as root."""
+
+
+def read_tls(etcd: Etcd) -> Tls | None:
+    """Read and validate the configured TLS files. Returns None for plain HTTP.
+
+    Raises OSError naming an unreadable or invalid file; gRPC would report only a connection failure.
+    """
+    tls = _texts(etcd)
+    _check(etcd, tls)
+    return tls
+
+
+def read_login(etcd: Etcd, known: Login | None = None) -> Login:
+    """Read the configured etcd credentials, validating them unless they equal `known`. Raises as `open_store` does."""
+    password = read_password(etcd.password_file) if etcd.password_file is not None else None
+    login = Login(_texts(etcd), etcd.username, password)
+    if login != known:
+        _check(etcd, login.tls)
+    return login
+
+
+@contextmanager
+def as_daemon(role: str, etcd: Etcd) -> Iterator[None]:
+    """Temporarily switch from root to the orchestrator's service user, if needed to read its etcd credentials.
+
+    Raises as `read_login` does.
+    """
+    before = os.geteuid()
+    try:
+        read_login(etcd)
+    except SecretFileError:
+        if role != "orchestrator" or before != 0 or UNIT_USER not in (each.pw_name for each in pwd.getpwall()):
+            raise
+        os.seteuid(pwd.getpwnam(UNIT_USER).pw_uid)
+    try:
+        if os.geteuid() != before:
+            read_login(etcd)
+        yield
+    finally:
+        os.seteuid(before)
+
+
+def _texts(etcd: Etcd) -> Tls | None:
+    if not etcd.endpoints[0].startswith("https:"):
+        return None
+    key = read_secret(etcd.key) if etcd.key is not None else None
+    ca = etcd.ca.read_bytes() if etcd.ca is not None else b""
+    cert = etcd.cert.read_bytes() if etcd.cert is not None else None
+    return Tls(ca, cert, key)
+
+
+def _check(etcd: Etcd, tls: Tls | None) -> None:
+    """Raise SecretFileError unless OpenSSL can load the TLS files."""
+    if tls is None:
+        return
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if etcd.ca is not None:
+        _must_be_usable(lambda: context.load_verify_locations(etcd.ca), etcd.ca, "no certificates in PEM")
+    if etcd.cert is not None and etcd.key is not None:
+        # Without a password for it OpenSSL would ask for one at the terminal: an empty one is refused at once.
+        what = f"no private key in PEM that belongs to {etcd.cert} and needs no password"
+        _must_be_usable(lambda: context.load_cert_chain(str(etcd.cert), etcd.key, password=""), etcd.key, what)
+
+
+def login_ends_ms(etcd: Etcd) -> int:
+    """Return the earliest expiry of the configured certificates in Unix milliseconds; 0 if absent or unreadable."""
+    shown = [path for path in (etcd.ca, etcd.cert) if path is not None]
+    if not shown:
+        return 0
+    from orchestrator.store.certificates import first_end  # import cryptography only when TLS is used
+
+    try:
+        return round(min(first_end(path).timestamp() for path in shown) * 1000)
+    except (OSError, ValueError):  # connecting reports the problem
+        return 0
+
+
+def _must_be_usable(load: Callable[[], None], path: Path, wrong: str) -> None:
+    """Call `load`; on failure raise SecretFileError with the message `wrong`, never with file content."""
+    try:
+        load()
+    except (ssl.SSLError, ValueError):
+        raise SecretFileError(path, wrong) from None
+
+
+def open_store(etcd: Etcd, clock: Clock) -> EtcdStore:
+    """Open the store, inside a running event loop. Credential files are reread when connecting fails.
+
+    Raises OSError, with its file name, when a certificate, key or password can't be read, or when others may read a
+    key or password too.
+    """
+    login = read_login(etcd)
+
+    def again(known: Login) -> Login:
+        return read_login(etcd, known)
+
+    return EtcdStore(etcd.endpoints, clock, login.tls, login.username, login.password, read_again=again)

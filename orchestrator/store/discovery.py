@@ -1,0 +1,46 @@
+"""Lets an agent use etcd members that were added after it was configured (`etcd.discover`)."""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from dataplane.host import atomic_file
+from fsm.ports import Clock
+from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.port import StoreError
+
+FILE = "etcd-members"
+"""The file in the state directory with the members' client URLs, one per line."""
+INTERVAL_S = 30.0
+
+
+async def follow_members(store: EtcdStore, state_dir: Path, clock: Clock, log: Callable[..., object]) -> None:
+    """Add each voting member to the store's endpoints, until cancelled.
+
+    The list is saved, so that an agent can start while its configured members are down.
+    """
+
+    def use(urls: Iterable[str]) -> None:
+        for url in urls:
+            with suppress(ValueError):  # malformed, or http where https is configured
+                store.add_endpoint(url)
+
+    path, saved = state_dir / FILE, list[str]()
+    with suppress(OSError, ValueError):
+        saved = atomic_file.read(path).decode().split()
+    use(saved)
+    while True:
+        try:
+            voters = [each for each in await store.cluster.members() if not each.learner]
+            # A sole member is the configured one. Behind NAT, its advertised URL may not work from its own host.
+            urls = sorted(url for each in voters for url in each.client_urls) if len(voters) > 1 else []
+            if urls != saved:
+                use(urls)
+                atomic_file.write(path, "".join(f"{url}\n" for url in urls).encode())
+                saved = urls
+                log("etcd members changed", endpoints=urls)
+        except StoreError:
+            pass  # the agent's session reports an unreachable etcd
+        except OSError as error:
+            log("etcd members not saved", reason=str(error))
+        await clock.sleep(INTERVAL_S)

@@ -1,0 +1,102 @@
+"""Reads and changes the membership of an etcd cluster over gRPC."""
+
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+from fsm.ports import Clock
+from orchestrator.store.etcd_login import Login
+from orchestrator.store.etcd_members import Member, Members, Metadata
+from orchestrator.store.port import Refused, StoreError
+from orchestrator.store.stubs import etcd_pb2 as pb
+
+_ATTEMPT_S, _CALL_S = 1.5, 3.0
+
+
+class ClusterMember(NamedTuple):
+    """An entry of etcd's member list. `name` and `client_urls` are empty until the member has started."""
+
+    id: int
+    name: str
+    peer_urls: tuple[str, ...]
+    client_urls: tuple[str, ...]
+    learner: bool
+    """A learner receives the data, but neither votes nor serves clients."""
+
+
+class EtcdCluster:
+    """A client of etcd's membership API. Changes need the root user. Methods raise StoreError."""
+
+    def __init__(self, members: Members) -> None:
+        self._members = members
+
+    async def members(self) -> list[ClusterMember]:
+        """Return the member list."""
+
+        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.MemberListResponse]:
+            return member.cluster.MemberList(pb.MemberListRequest(), metadata=metadata, timeout=timeout_s)
+
+        found = (await self._members.call("member list", invoke, write=False)).members
+        return [ClusterMember(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in found]
+
+    async def is_leader(self) -> bool:
+        """Return whether the member that answers leads the cluster. Learners answer this too."""
+
+        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.StatusResponse]:
+            return member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
+
+        status = await self._members.call("status", invoke, write=False)
+        return status.leader == status.header.member_id
+
+    async def add_learner(self, peer_url: str) -> None:
+        """Add a learner, which does not change the quorum."""
+        request = pb.MemberAddRequest(peerURLs=[peer_url], isLearner=True)
+
+        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
+            return member.cluster.MemberAdd(request, metadata=metadata, timeout=timeout_s)
+
+        await self._members.call(f"addition of {peer_url}", invoke, write=False)  # etcd rejects a duplicate
+
+    async def promote(self, learner: ClusterMember) -> None:
+        """Make a learner a voting member. etcd refuses until the learner has caught up."""
+        request = pb.MemberPromoteRequest(ID=learner.id)
+
+        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
+            return member.cluster.MemberPromote(request, metadata=metadata, timeout=timeout_s)
+
+        await self._members.call(f"promotion of {learner.name}", invoke, write=False)
+
+    async def may_read(self, key: str, *, local: bool = False) -> bool:
+        """Return whether this login may read `key`. Unless `local` is set, an answer needs a quorum."""
+        request = pb.RangeRequest(key=key.encode(), serializable=local, count_only=True)
+
+        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
+            return member.kv.Range(request, metadata=metadata, timeout=timeout_s)
+
+        try:
+            await self._members.call(f"read of {key}", invoke, write=False)
+        except Refused as error:
+            if "permission denied" not in str(error):
+                raise
+            return False
+        return True
+
+
+@asynccontextmanager
+async def open_cluster(endpoints: Sequence[str], clock: Clock, login: Login) -> AsyncIterator[EtcdCluster]:
+    """Yield a membership client, and close its connections afterwards."""
+    members = Members(endpoints, clock, login, _ATTEMPT_S, _CALL_S)
+    try:
+        yield EtcdCluster(members)
+    finally:
+        await members.close()
+
+
+async def serves(endpoint: str, clock: Clock, login: Login) -> bool:
+    """Return whether the member at `endpoint` votes, has a quorum and is up to date."""
+    try:
+        async with open_cluster([endpoint], clock, login) as cluster:
+            await cluster.may_read("health")  # etcd confirms the quorum before it checks the permission
+    except StoreError:
+        return False
+    return True

@@ -1,0 +1,24 @@
+"""Rate limit for changes to agents' registrations."""
+
+AT_ONCE = 10
+AGAIN_AFTER_S = 20.0
+
+
+class Pace:
+    """A token bucket per writer: a burst of ten changes, then one every 20 s.
+
+    One registration change may rewrite every agent's configuration or re-evaluate a thousand pools.
+    """
+
+    def __init__(self) -> None:
+        self._spent: dict[object, tuple[float, float]] = {}
+        """Tokens spent by each writer, and when that was computed."""
+
+    def allows(self, who: object, now: float) -> bool:
+        """Take a token from the bucket of the writer `who` if it has one, and return whether it did."""
+        spent, at = self._spent.get(who, (0.0, now))
+        spent = max(spent - (now - at) / AGAIN_AFTER_S, 0.0)
+        if spent > AT_ONCE - 1:
+            return False
+        self._spent[who] = (spent + 1, now)
+        return True

@@ -1,0 +1,18 @@
+"""Runs asyncio tasks concurrently, and cancels the rest when one of them ends."""
+
+import asyncio
+from collections.abc import Coroutine, Mapping
+
+
+async def until_one_ends(works: Mapping[str, Coroutine[None, None, object]]) -> None:
+    """Run the coroutines as named tasks until one ends, then cancel the rest. Propagates that task's exception."""
+    tasks = [asyncio.create_task(work, name=name) for name, work in works.items()]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            if task.done():
+                task.result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,389 @@
+"""Assembles and runs the edge agent and the node agent."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import structlog
+from prometheus_client import CollectorRegistry
+
+from birdctl import names
+from birdctl.apply import Applier
+from birdctl.client import BirdClient
+from birdctl.commands import Bird
+from dataplane.conntrack.identity import TlsIdentity
+from dataplane.errors import FeatureMissing
+from dataplane.host.atomic_file import write_for_bird
+from dataplane.host.sysctl import Sysctls, SysctlStore
+from dataplane.kernel import LinuxKernel
+from dataplane.nft import silence
+from dataplane.nft.table import Nft
+from dataplane.probe.lan import Reach
+from dataplane.probe.responder import ProbeNamespace
+from dataplane.rtnetlink.netlink import Netlink
+from dataplane.rtnetlink.removals import Removals
+from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard, made_otherwise
+from dataplane.wireguard.keys import ensure_private_key, parking_key, read_private_key
+from dataplane.wireguard.port import WireGuard
+from dataplane.wireguard.userspace import UserspaceWireGuard
+from fsm.features import PER_FAMILY_HEALTH
+from fsm.records import AgentRecord
+from orchestrator.agents.controller import Duty
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.journal import EdgeJournal, journal_of
+from orchestrator.agents.edge.owner_notices import OwnerNotices
+from orchestrator.agents.edge.port_mappings import PortMappings
+from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.metrics import CountedLog
+from orchestrator.agents.node.conntrack_sync import Connections
+from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.node.drill import Drill
+from orchestrator.agents.node.egress import TenantEgress
+from orchestrator.agents.node.egress_reload import AttachmentReloader
+from orchestrator.agents.node.egress_state import EgressState
+from orchestrator.agents.node.forwards import PortForwards
+from orchestrator.agents.node.session_addresses import SessionAddresses
+from orchestrator.agents.node.state import NodeState
+from orchestrator.agents.path import layout
+from orchestrator.agents.path.controller import ForwardPath
+from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.runtime import Shell
+from orchestrator.agents.store_session import AgentLink
+from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.config.egress import Egress
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.sections import Agent
+from orchestrator.daemon.admin_client import AdminError
+from orchestrator.daemon.clock import BootClock
+from orchestrator.daemon.hardening import make_folder
+from orchestrator.daemon.http import HttpServer
+from orchestrator.daemon.instance import Instance
+from orchestrator.daemon.network_lock import take_network
+from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, settle_memory, until_signalled
+from orchestrator.daemon.registry import Collected, common_metrics, registry_of
+from orchestrator.daemon.sharing import SessionSync
+from orchestrator.daemon.state_file import load, load_or_begin, save
+from orchestrator.daemon.store_identity import STORE_STATE, recollection
+from orchestrator.store.connect import login_ends_ms, open_store
+from orchestrator.store.discovery import follow_members
+from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.heartbeat import HeartbeatWriter
+from orchestrator.store.keys import Keys
+from orchestrator.store.lease import LeaseSession
+from orchestrator.store.port import Store
+from orchestrator.store.registration import Registration
+from orchestrator.wiring.agent_socket import agent_socket
+from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
+
+EDGE_STATE, NODE_STATE, EGRESS_STATE = "edge.json", "node.json", "egress.json"
+BIRD_TIMEOUT_S = 1.0
+BEGUN_ANEW = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"
+"""Logged after losing the state file. Nothing is pruned, and an edge waits for the leader to issue a higher epoch."""
+
+
+@dataclass(slots=True)
+class Host:
+    """The local resources an agent manages: identity, kernel, WireGuard and BIRD."""
+
+    instance: Instance
+    network: int
+    """File descriptor that holds the network namespace lock."""
+    public_key: str
+    kernel: LinuxKernel
+    wireguard: WireGuard
+    bird: Bird
+    applier: Applier
+
+
+def sysctls(config: Agent) -> Sysctls:
+    """Return a sysctl writer that saves the original values, so that cleanup can restore them."""
+    return Sysctls(store=SysctlStore(config.state_dir / "sysctls.json"))
+
+
+async def wireguard_for(config: Agent, netlink: Netlink, namespace: str | None = None) -> WireGuard:
+    """Return the configured WireGuard backend. `netlink` must be bound to `namespace`.
+
+    `auto` prefers the kernel, unless wireguard-go tunnels already exist: loading the module later must not destroy
+    them.
+    """
+    backend, prefix = config.wireguard.backend, config.wireguard.interface_prefix
+    if backend == "userspace":
+        return UserspaceWireGuard(netlink, namespace)
+    if await kernel_has_wireguard(netlink, f"{prefix}test"):
+        kernel = KernelWireGuard(netlink, namespace)
+        if backend == "kernel" or not await made_otherwise(netlink, kernel, prefix):
+            return kernel
+        await kernel.close()
+    if backend == "kernel":
+        raise FeatureMissing("this kernel has no WireGuard: load the module, or set wireguard.backend to userspace")
+    return UserspaceWireGuard(netlink, namespace)
+
+
+async def machine(config: Agent, clock: BootClock) -> Host:
+    """Lock the state directory and network namespace against a second agent, and return the host's resources.
+
+    This loads or creates the WireGuard key, and creates the kernel, WireGuard and BIRD clients.
+    """
+    instance, network = Instance(config.state_dir, new_id), take_network()
+    key = ensure_private_key(config.wireguard.private_key_file)
+    make_folder(config.bird.config_dir)
+    netlink = Netlink()
+    bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S))
+    applier = Applier(
+        bird,
+        clock,
+        config_file=config.bird.config_file,
+        announce_file=config.bird.announce_file,
+        write=write_for_bird,
+    )
+    kernel = LinuxKernel(netlink, Nft(), sysctls(config))
+    return Host(instance, network, key.public, kernel, await wireguard_for(config, netlink), bird, applier)
+
+
+def link(
+    config: Agent,
+    store: Store,
+    clock: BootClock,
+    describe: Callable[[], AgentRecord],
+    agent: Shell,
+    blank: Callable[[], bool] = lambda: False,
+) -> AgentLink:
+    """Create the agent's etcd session. Its lease is renewed only while the agent's loop makes progress.
+
+    `blank` returns True if the agent has no persisted state.
+    """
+    role = describe().role
+    keys, log = Keys(config.etcd.prefix), structlog.get_logger()
+    lease = config.lease
+    session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, lambda: agent.turns)
+    beat_key = keys.heartbeat(role, config.name)
+    heartbeat = HeartbeatWriter(store, beat_key, clock, lease.heartbeat_every_ms, session, lambda: agent.turns)
+    registration = Registration(
+        store=store,
+        keys=keys,
+        clock=clock,
+        session=session,
+        role=role,
+        name=config.name,
+        describe=describe,
+        log=log.info,
+        recollection=recollection(config.state_dir, keys, keys.desired_prefix(role, config.name), blank),
+    )
+    agent.link = AgentLink(
+        store=store,
+        keys=keys,
+        clock=clock,
+        session=session,
+        heartbeat=heartbeat,
+        registration=registration,
+        role=role,
+        name=config.name,
+        on_desired=agent.on_desired,
+    )
+    return agent.link
+
+
+def shell(role: str, config: Agent, parts: Host, clock: BootClock, log: CountedLog) -> Shell:
+    """Create an agent runtime with no controllers attached."""
+    return Shell(
+        role=role,
+        name=config.name,
+        instance=parts.instance.id,
+        keys=Keys(config.etcd.prefix),
+        clock=clock,
+        kernel=parts.kernel,
+        applier=parts.applier,
+        removals=Removals(config.wireguard.interface_prefix),
+        log=log,
+    )
+
+
+async def edge_main(config: EdgeAgentConfig) -> int:
+    """Run an edge agent until a signal arrives. Routes and tunnels stay installed after it exits."""
+    stop, clock, log = until_signalled(), BootClock(), CountedLog(structlog.get_logger().info)
+    parts = await machine(config, clock)
+    path = config.state_dir / EDGE_STATE
+    journal = EdgeJournal(path)
+    state, lost = load_or_begin(lambda: journal.load(EdgeState("")), EdgeState(""), path, journal_of(path))
+    if lost:
+        log(BEGUN_ANEW, lost=lost)
+    if not state.parking_key:
+        state = EdgeState(parking_key())
+        journal.save(state)
+    monitor = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
+    agent = shell("edge", config, parts, clock, log)
+    steering = PoolSteering(
+        agent, config=config, wireguard=parts.wireguard, monitor=monitor, state=state, save=journal.save
+    )
+    forward = ForwardPath(agent, Inspector(clock, edge=True), lambda: steering.state, partial(layout.of_edge, config))
+    agent.duties = (steering, OwnerNotices(config, steering), PortMappings(config, steering), forward)
+    store = open_store(config.etcd, clock)
+
+    def describe() -> AgentRecord:
+        highest = steering.readings().fence.reserved_epoch
+        record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
+        return replace(record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=login_ends_ms(config.etcd))
+
+    link(config, store, clock, describe, agent, blank=lambda: not steering.readings().fence.floor)
+    log("started", version=VERSION, instance=parts.instance.id)
+    await _serve(config, stop, steering, parts, store, registry_of(edge_metrics_of(steering, log.counts)))
+    return DONE
+
+
+async def node_main(config: NodeAgentConfig, config_file: Path | None = None) -> int:
+    """Run a node agent until a signal arrives. With `shutdown: drain` it hands its pools over before it exits."""
+    stop, clock, log = until_signalled(), BootClock(), CountedLog(structlog.get_logger().info)
+    parts = await machine(config, clock)
+    path = config.state_dir / NODE_STATE
+    state, lost = load_or_begin(lambda: load(path, NodeState, NodeState()), NodeState(), path)
+    if lost:
+        log(BEGUN_ANEW, lost=lost)
+    agent = shell("node", config, parts, clock, log)
+    answers = PoolAnswers(
+        agent,
+        config=config,
+        wireguard=parts.wireguard,
+        reach=Reach(clock, source=config.lan.address, device=config.lan.interface),
+        responder=ProbeNamespace(),
+        state=state,
+        save=lambda value: save(path, value),
+    )
+    certificate = TlsIdentity(read_private_key(config.wireguard.private_key_file)).certificate
+    sync = session_sync(config, certificate)
+    agent.duties = (answers, *_extra_controllers(config, agent, answers, parts.bird, sync, log))
+    store = open_store(config.etcd, clock)
+    record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, config.lan.address)
+    record = replace(record, sync_certificate=certificate)
+    link(config, store, clock, lambda: replace(record, certificate_ends_ms=login_ends_ms(config.etcd)), agent)
+    egress = next((duty for duty in agent.duties if isinstance(duty, TenantEgress)), None)
+    if egress is not None and config_file is not None:
+        agent.duties += (AttachmentReloader(agent, config_file, config, egress.set_attachments),)
+    networks = egress.networks if egress is not None else ()
+    metrics = gateway_metrics_of(answers, sync.status, networks)
+    log("started", version=VERSION, instance=parts.instance.id)
+    await _serve(config, stop, answers, parts, store, registry_of(metrics))
+    return DONE
+
+
+async def _fabric_session_up(bird: Bird, config: Egress) -> bool:
+    """Return True if the BGP session to the fabric router is up, or none is configured. Raises BirdError."""
+    return config.address is None or any(row.name == names.FABRIC and row.up for row in await bird.protocols())
+
+
+def _extra_controllers(
+    config: NodeAgentConfig, agent: Shell, answers: PoolAnswers, bird: Bird, sync: SessionSync, log: CountedLog
+) -> tuple[Duty, ...]:
+    """Create a node's controllers for tenant egress (if configured), conntrack sync, drills and forwarding checks."""
+    tenants: tuple[TenantEgress, ...] = ()
+    if config.egress is not None:
+        path = config.state_dir / EGRESS_STATE
+        state, lost = load_or_begin(lambda: load(path, EgressState, EgressState()), EgressState(), path)
+        if lost:
+            log(BEGUN_ANEW, lost=lost)
+        fabric, full_size = (
+            Reach(agent.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
+            for size in (None, config.egress.mtu)
+        )
+        keep, joined = partial(save, path), partial(_fabric_session_up, bird, config.egress)
+        outside = answers.outside
+        tenants = (TenantEgress(agent, config.egress, outside, fabric, full_size, joined, sync.status, state, keep),)
+
+    def blocks() -> tuple[str, ...]:
+        return tuple(block for duty in tenants for block in duty.blocks())
+
+    connections = Connections(
+        agent, config.lan, config.marks.mask, answers.lan_device, answers.own, blocks, sync, lambda: answers.state
+    )
+    drill = Drill(agent, answers.devices, silence.silence, silence.speak)
+    ports = PortForwards(config, answers)
+    forward = ForwardPath(
+        agent,
+        Inspector(agent.clock, edge=False),
+        lambda: (
+            answers.state,
+            answers.lan_device() if sync.status() else None,
+            ports.active,
+            frozenset(answers.own()),
+        ),
+        lambda state: layout.of_gateway(config, *state),
+    )
+    return (*tenants, connections, drill, ports, forward, SessionAddresses(agent, config, answers, sync.heartbeat))
+
+
+def session_sync(config: NodeAgentConfig, certificate: str = "") -> SessionSync:
+    """Return the supervisor of the conntrack sync process."""
+    key_file = str(config.wireguard.private_key_file.absolute())
+    return SessionSync(config.run_dir / "sessions", BootClock(), VERSION, key_file, certificate)
+
+
+async def _serve(
+    config: Agent,
+    stop: asyncio.Event,
+    pools: PoolSteering | PoolAnswers,
+    parts: Host,
+    store: EtcdStore,
+    registry: CollectorRegistry,
+) -> None:
+    """Run the agent with its admin socket and HTTP server until `stop` is set or the agent fails."""
+    agent = pools.shell
+    ready = partial(lacking, agent)
+    registry.register(Collected(partial(common_metrics, config.etcd)))
+    http = HttpServer(config.http.listen, registry, ready, BootClock()) if config.http.listen else None
+    admin = agent_socket(config, pools, ready)
+    running = [asyncio.create_task(agent.run(), name="agent")]
+    if config.etcd.discover:
+        discovery = follow_members(store, config.state_dir, agent.clock, structlog.get_logger().info)
+        running.append(asyncio.create_task(discovery, name="etcd discovery"))
+    try:
+        try:
+            await admin.start()
+        except AdminError as error:  # the socket is optional; keep the agent running
+            structlog.get_logger().warning("admin socket unavailable", reason=str(error))
+        if http is not None:
+            await http.start()
+        settle_memory()
+        await first_end(asyncio.create_task(_shut_down(config, stop, pools), name="signal"), *running)
+    finally:
+        if http is not None:
+            await http.close()
+        await admin.close()
+        await parts.wireguard.close()
+        await parts.kernel.close()
+        await store.close()
+        parts.instance.close()
+
+
+def lacking(agent: Shell) -> str:
+    """Return why the agent is not ready, for /readyz, or an empty string if it is."""
+    refusal = agent.link.refusal if agent.link is not None else ""
+    return "; ".join(text for text in (agent.lacking(), refusal) if text)
+
+
+async def _shut_down(config: Agent, stop: asyncio.Event, pools: PoolSteering | PoolAnswers) -> None:
+    await stop.wait()
+    if isinstance(pools, PoolAnswers) and isinstance(config, NodeAgentConfig) and config.shutdown == "drain":
+        again = asyncio.create_task(_second_signal(stop), name="second signal")
+        leave = asyncio.create_task(pools.leave(), name="leave")
+        await asyncio.wait({again, leave}, return_when=asyncio.FIRST_COMPLETED)
+        again.cancel()
+        leave.cancel()
+
+
+async def _second_signal(stop: asyncio.Event) -> None:
+    """Wait for a second termination signal, which aborts the handover of this gateway's pools during shutdown."""
+    stop.clear()
+    await stop.wait()
+
+
+def state_files(config: Agent) -> tuple[Path, ...]:
+    """Return the agent's own files in the state directory."""
+    edge = config.state_dir / EDGE_STATE
+    return (
+        edge,
+        journal_of(edge),
+        config.state_dir / NODE_STATE,
+        config.state_dir / EGRESS_STATE,
+        config.state_dir / STORE_STATE,
+    )

@@ -1,0 +1,158 @@
+"""Initialises an etcd member's data directory, so that access control is on when its client port first opens.
+
+etcd cannot enable access control from its settings, only through its API. So the member first runs with its real peer
+port and a private client port: on loopback, and trusting only a throwaway CA.
+"""
+
+import asyncio
+import os
+import shutil
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from datetime import UTC, datetime
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from dataplane.host.programs import start_child
+from fsm.ports import Clock
+from orchestrator.config.sections import Etcd
+from orchestrator.store import auth
+from orchestrator.store.certificates import Folder
+from orchestrator.store.etcd_auth import EtcdAuth
+from orchestrator.store.etcd_cluster import ClusterMember, open_cluster
+from orchestrator.store.etcd_login import Login, Tls
+from orchestrator.store.etcd_ports import members_at_peer_port, tls_context
+from orchestrator.store.keys import Keys
+from orchestrator.store.port import StoreError
+
+LOOPBACK = "127.0.0.1"
+RETRY_S = 0.25
+CA_DAYS = 3650
+"""A member may wait for the others indefinitely."""
+
+
+class EtcdExited(Exception):
+    """The private etcd process ended too early."""
+
+
+class FirstStart:
+    """The first start of one member. `settings` is etcd's environment.
+
+    `scratch` holds the throwaway certificates. It exists until the work is done, which marks an interrupted attempt.
+    """
+
+    def __init__(self, settings: Mapping[str, str], scratch: Path, clock: Clock, say: Callable[[str], None]) -> None:
+        self._settings, self._scratch, self._clock, self._say = dict(settings), scratch, clock, say
+        self._peer_url = settings["ETCD_INITIAL_ADVERTISE_PEER_URLS"]
+
+    async def run(self, users: Sequence[str]) -> None:
+        """Form or join the cluster, and return once access control is on.
+
+        Waits for the other members without a time limit. Raises EtcdExited, ProgramMissing, OSError, ValueError,
+        and KeyError for a missing setting.
+        """
+        keys = Keys(Etcd.model_fields["prefix"].default)
+        principals = [auth.principal_of(keys, user) for user in users]
+        endpoint, private = self._private_port()
+        settings = self._settings | await self._admission() | private
+        settings.pop("NOTIFY_SOCKET", None)  # only the real member may tell systemd that it is ready
+        self._say("starting etcd without its public client port, until a quorum has enabled access control")
+        process = await start_child("etcd", settings)
+        try:
+            last = ""
+            while problem := await self._secure(endpoint, principals):
+                if process.returncode is not None:
+                    raise EtcdExited(f"etcd exited with status {process.returncode}")
+                if problem != last:
+                    self._say(f"waiting: {(last := problem)}")
+                await self._clock.sleep(RETRY_S)
+        finally:
+            if process.returncode is None:
+                process.terminate()
+            await process.wait()
+        shutil.rmtree(self._scratch)
+        self._say("access control is on")
+
+    def _private_port(self) -> tuple[str, dict[str, str]]:
+        """Create the throwaway certificates. Returns the private client URL, and the etcd settings for it."""
+        self._scratch.mkdir(mode=0o700, exist_ok=True)
+        for stale in self._scratch.iterdir():
+            stale.unlink()
+        parent = os.open(self._scratch.parent, os.O_RDONLY)
+        try:
+            os.fsync(parent)  # after a power cut there must be no data directory without this marker
+        finally:
+            os.close(parent)
+        folder, now = Folder(self._scratch), datetime.now(UTC)
+        folder.begin(now, CA_DAYS)
+        list(folder.complete({"member": (LOOPBACK,), auth.ROOT: ()}, now, CA_DAYS))
+        with socket.create_server((LOOPBACK, 0)) as free:
+            endpoint = f"https://{LOOPBACK}:{free.getsockname()[1]}"
+        return endpoint, {
+            "ETCD_LISTEN_CLIENT_URLS": endpoint,
+            "ETCD_CERT_FILE": str(self._scratch / "member.pem"),
+            "ETCD_KEY_FILE": str(self._scratch / "member.key"),
+            "ETCD_TRUSTED_CA_FILE": str(self._scratch / "ca.pem"),
+        }
+
+    def _tls(self, name: str) -> Tls:
+        ca, cert, key = ((self._scratch / file).read_bytes() for file in ("ca.pem", f"{name}.pem", f"{name}.key"))
+        return Tls(ca, cert, key)
+
+    async def _secure(self, endpoint: str, principals: Sequence[auth.Principal]) -> str:
+        """Enable access control unless it is on. Returns "" once this member enforces it, else what is missing.
+
+        Several members may do this at once: every step can be repeated.
+        """
+        try:
+            async with open_cluster([endpoint], self._clock, Login(self._tls("member"))) as unknown_user:
+                if not await unknown_user.may_read("health", local=True):
+                    return ""
+            access = await EtcdAuth.connect([endpoint], self._clock, self._tls(auth.ROOT))
+            try:
+                for step in () if access.enabled else auth.steps(await access.read(), principals, (), enable=True):
+                    await access.do(step, {})
+            finally:
+                await access.close()
+        except StoreError as error:
+            return str(error)
+        return "the users are created"
+
+    async def _admission(self) -> dict[str, str]:
+        """Return the settings for forming a new cluster, or for joining a running one once it lists this member.
+
+        While it waits, it accepts and closes connections on the client port. That tells `site apply` that this host is
+        installed and reaches the cluster.
+        """
+        joining = self._settings.get("ETCD_INITIAL_CLUSTER_STATE") == "existing"
+        announced = False
+        if joining:
+            self._say("connecting to the peer ports of the running cluster")
+        async with AsyncExitStack() as stack:
+            while True:
+                members = await self._members()
+                own = next((each for each in members if self._peer_url in each.peer_urls), None)
+                founder = own is not None and own.name and not own.learner  # an added member has no name yet
+                if founder or not (joining or members):
+                    return {"ETCD_INITIAL_CLUSTER_STATE": "new"}
+                if own is not None:
+                    break
+                if members and not announced:
+                    listen = urlsplit(self._settings["ETCD_LISTEN_CLIENT_URLS"])
+                    server = await asyncio.start_server(lambda _, out: out.close(), listen.hostname, listen.port)
+                    stack.callback(server.close)
+                    self._say("waiting for 'bgplb site apply' to add this member to the cluster")
+                    joining = announced = True
+                await self._clock.sleep(RETRY_S)
+        names = {each.id: each.name or f"{each.id:x}" for each in members} | {own.id: self._settings["ETCD_NAME"]}
+        cluster = ",".join(f"{names[each.id]}={url}" for each in members for url in each.peer_urls)
+        return {"ETCD_INITIAL_CLUSTER": cluster, "ETCD_INITIAL_CLUSTER_STATE": "existing"}
+
+    async def _members(self) -> list[ClusterMember]:
+        """Return the longest member list that another member reports; empty if none answers."""
+        files = (Path(self._settings[f"ETCD_PEER_{name}_FILE"]) for name in ("TRUSTED_CA", "CERT", "KEY"))
+        context = tls_context(*files)
+        urls = {each.partition("=")[2] for each in self._settings["ETCD_INITIAL_CLUSTER"].split(",")} - {self._peer_url}
+        answers = await asyncio.gather(*(asyncio.to_thread(members_at_peer_port, url, context) for url in urls))
+        return max((each or [] for each in answers), key=len, default=[])

@@ -1,0 +1,134 @@
+"""Health checks against real sockets, and how their attempts become a result."""
+
+import asyncio
+import socket
+from dataclasses import replace
+
+import pytest
+
+from dataplane.probe.forwards import ForwardProbe
+from dataplane.probe.service import attempt
+from fsm.records import HealthCheck, NodePool
+from fsm.records.forwarding import Forward
+from orchestrator.agents.node import service_checks
+from orchestrator.agents.node.service_checks import ServiceChecks
+from orchestrator.agents.validation import check_pool
+
+
+@pytest.mark.parametrize(
+    ("response", "error"),
+    [
+        (b"HTTP/1.1 200 OK\r\n\r\n", ""),
+        (b"HTTP/1.0 302 Found\r\n\r\n", ""),
+        (b"HTTP/1.1 503 \x1b[31m\r\n\r\n", "HTTP status 503"),
+        (b"SSH-2.0-server\r\n", "the response is not HTTP"),
+        (b"x" * 100_000, "the response is not HTTP"),
+        (b"", "closed without a response"),
+        (None, "no HTTP response in time"),
+    ],
+    ids=["200", "302", "503", "ssh", "endless", "closed", "silent"],
+)
+async def test_http(response, error):
+    requests, done = [], asyncio.Event()
+
+    async def serve(reader, writer):
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(await reader.read() if response is None else response)
+        writer.close()
+        done.set()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        check = HealthCheck("127.0.0.1", port, "/healthz?a=1", "www.example.com")
+        assert await attempt(check, None, 1 if response is None else 20) == (error and f"127.0.0.1:{port}: {error}")
+        await done.wait()
+    assert requests[0].startswith(b"GET /healthz?a=1 HTTP/1.1\r\nHost: www.example.com\r\n")
+
+
+async def test_tcp():
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        check = HealthCheck("127.0.0.1", server.sockets[0].getsockname()[1])
+        assert await attempt(check, None, 20) == ""
+        assert "no-such-namespace" in await attempt(check, "no-such-namespace", 20)
+    assert (await attempt(check, None, 20)).endswith("connection refused")
+
+
+class NoWait:
+    def now(self):
+        return 0.0
+
+    async def sleep(self, seconds):
+        await asyncio.sleep(0)
+
+
+async def test_three_equal_results_count_and_a_removed_check_leaves_nothing(monkeypatch):
+    script, before, done = iter(["", "", "", "x", "x", "x", "", "", "", "x", *[""] * 26]), [], asyncio.Event()
+
+    async def scripted(*_):
+        before.append(checks.result("web")[0][0])
+        if (error := next(script, None)) is None:
+            done.set()
+            await asyncio.Event().wait()
+        return error
+
+    monkeypatch.setattr(service_checks, "attempt", scripted)
+    checks = ServiceChecks(NoWait(), None, lambda _: None)
+    checks.follow({"web": HealthCheck("192.0.2.10", 80)})
+    await done.wait()
+    await checks.close()
+    assert "".join(before) == "uuupddfddp" + "d" * 26 + "p", "after a second breakdown, until the first is forgotten"
+    assert checks.result("web") == ("unknown", "")
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        HealthCheck("10.0.0.1", 80),
+        HealthCheck("www.example.com", 80),
+        HealthCheck("192.0.2.1", 0),
+        HealthCheck("192.0.2.1", 80, "/\r\nX: y"),
+        HealthCheck("192.0.2.1", 80, interval_s=0),
+    ],
+)
+def test_an_agent_rejects_an_invalid_check(check):
+    with pytest.raises(ValueError):
+        check_pool(NodePool(("192.0.2.0/26",), False, 1, health_check=check))
+
+
+async def test_a_failed_port_of_a_long_range_is_found_and_stays_failed(monkeypatch):
+    closed, tried = {1090}, []
+
+    async def port(_self, number, _timeout_s):
+        tried.append(number)
+        return "refused" if number in closed else ""
+
+    monkeypatch.setattr(ForwardProbe, "_port", port)
+    probe = ForwardProbe(Forward("10.79.0.1", "tcp", 1000, 1099, "192.0.2.1", 2000), None, asyncio.Semaphore())
+    assert [await probe.attempt(1) for _ in range(3)] == 3 * ["192.0.2.1:2090/tcp: refused"]
+    closed.clear()
+    tried.clear()
+    assert (await probe.attempt(1), set(tried)) == ("", set(range(1000, 1100)))
+    closed.add(1099)
+    assert [bool(await probe.attempt(1)) for _ in range(6)] == 3 * [False] + 3 * [True]
+
+
+async def test_a_silent_udp_port_passes_only_if_no_reply_is_required():
+    async def error(timeout_s, **settings):
+        forward = Forward("127.0.0.1", "udp", port, port, "127.0.0.1", port, **settings)
+        return (await ForwardProbe(forward, None, asyncio.Semaphore()).attempt(timeout_s)).partition(": ")[2]
+
+    with socket.socket(type=socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        port = silent.getsockname()[1]
+        assert (await error(3), await error(0.1, udp_request="00")) == ("", "no reply")
+    assert (await error(30), await error(30, check="Host")) == ("port unreachable", "")
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"address": "10.0.0.1"}, {"protocol": "sctp"}, {"end_port": 79}, {"to": "fd00::1"}, {"to_port": 65535}]
+)
+def test_an_agent_rejects_an_invalid_forward(wrong):
+    good = Forward("192.0.2.1", "tcp", 80, 81, "", 80)
+    check_pool(NodePool(("192.0.2.0/26",), False, 1, forwards=(good,)))
+    with pytest.raises(ValueError):
+        check_pool(NodePool(("192.0.2.0/26",), False, 1, forwards=(replace(good, **wrong),)))

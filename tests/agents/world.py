@@ -1,0 +1,77 @@
+"""The in-memory host that the edge and node agent tests share."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.runtime import Shell
+from orchestrator.agents.store_session import AgentLink
+from tests.agents.fakes import (
+    KEYS,
+    Event,
+    FakeApplier,
+    FakeLink,
+    FakeRemovals,
+    RealClock,
+    RecordingWireGuard,
+    key_file,
+    linux,
+)
+
+Controller = TypeVar("Controller", PoolSteering, PoolAnswers)
+
+
+class AgentWorld(Generic[Controller]):
+    """A fake kernel, WireGuard, BIRD and store session. They outlive the agents that run on them."""
+
+    def __init__(self, tmp_path: Path, taken_ports: tuple[int, ...] = ()) -> None:
+        self.path = tmp_path
+        self.done: list[Event] = []
+        self.kernel = linux(self.done)
+        self.wireguard = RecordingWireGuard(self.kernel.kernel, self.done, taken_ports)
+        self.applier, self.link, self.removals = FakeApplier(self.done), FakeLink(), FakeRemovals()
+        self.said: list[tuple[str, dict[str, Any]]] = []
+        self.revision = 100
+        self.make_link: Callable[[Controller], AgentLink] | None = None
+        """Creates a session with a store, to use instead of the one that only records."""
+        self.agent: Controller
+
+    def _settings(self, name: str) -> dict[str, Any]:
+        return {
+            "name": name,
+            "etcd": {"endpoints": ["http://127.0.0.1:1"]},
+            "state_dir": str(self.path),
+            "run_dir": str(self.path),
+            "wireguard": {"private_key_file": str(key_file(self.path))},
+        }
+
+    def _shell(self, role: str, name: str) -> Shell:
+        return Shell(
+            role=role,
+            name=name,
+            instance="i-1",
+            keys=KEYS,
+            clock=RealClock(),
+            kernel=self.kernel,  # type: ignore[arg-type]
+            applier=self.applier,  # type: ignore[arg-type]
+            removals=self.removals,
+            log=lambda event, **fields: self.said.append((event, fields)),
+        )
+
+    @asynccontextmanager
+    async def _run_agent(self, link: bool) -> AsyncIterator[None]:
+        shell = self.agent.shell
+        shell.duties = (self.agent,)
+        if link:
+            shell.link = self.make_link(self.agent) if self.make_link else self.link  # type: ignore[assignment]
+        task = asyncio.create_task(shell.run())
+        try:
+            yield
+        finally:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task

@@ -1,0 +1,112 @@
+"""`bgplb expose` on a manifest folder. Packets are tested in tests/lab/test_lab_expose.py."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import typer.main
+from typer.testing import CliRunner
+
+from fsm.records import HealthCheck
+from fsm.records.forwarding import Forward, PortMapping
+from orchestrator.cli.environment import Environment
+from orchestrator.cli.main import app
+from orchestrator.intent.example import example_manifests
+from orchestrator.intent.folder import read_now
+
+WEB = "443/tcp --to 192.168.1.20:8443"
+
+
+@pytest.fixture
+def folder(tmp_path):
+    path = tmp_path / "manifests"
+    path.mkdir()
+    (path / "site.yaml").write_text(example_manifests())
+    etcd = "{endpoints: ['http://127.0.0.1:1']}"
+    (tmp_path / "orchestrator.yaml").write_text(f"name: server\netcd: {etcd}\nmanifests: {path}\n")
+    return path
+
+
+def expose(folder, words, code=0):
+    env = Environment(etc=folder.parent, run=folder.parent)
+    result = CliRunner().invoke(app, ["expose", *words.split(), "--wait=0"], obj=env, catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def files(folder):
+    return {file.name: file.read_text() for file in folder.iterdir()}
+
+
+def test_add_repeat_change_and_remove(folder):
+    before = files(folder)
+    assert "portMappings" in expose(folder, f"{WEB} --dry-run")
+    assert files(folder) == before
+    assert "created" in expose(folder, WEB)
+    pool = read_now(folder).pools[0]
+    assert pool.port_mappings == (PortMapping("", "tcp", 443, 443, "10.79.0.1"),)
+    assert pool.forwards == (Forward("10.79.0.1", "tcp", 443, 443, "192.168.1.20", 8443),)
+
+    file = folder / "expose-tcp-443.yaml"
+    file.write_text(file.read_text() + "  failover: Manual  # mine\n")
+    assert "unchanged" in expose(folder, WEB)
+    assert "# mine" in file.read_text()
+    assert "updated" in expose(folder, "--to gateway 443 --http-path /up")
+    pool = read_now(folder).pools[0]
+    assert (pool.manual, pool.forwards[0].target) == (True, "gateway:443")
+    assert pool.health_check == HealthCheck("10.79.0.1", 443, "/up")
+
+    expose(folder, "443/tcp --to fd00::20")
+    for _ in range(2):
+        expose(folder, "remove 443/tcp")
+        assert files(folder) == before
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "message"),
+    [
+        ("0/tcp --to gateway", 3, "within 1 to 65535"),
+        ("90-80/udp --to gateway", 3, "ascending"),
+        ("80/sctp --to gateway", 3, "tcp or udp"),
+        ("80 --to nas.example:80", 3, "must be a unicast IP address"),
+        ("80 --to 224.0.0.1", 3, "must be a unicast IP address"),
+        ("80 --to 203.0.113.1", 3, "is where clients connect"),
+        ("80 --to localhost:8080", 3, "--to gateway:8080"),
+        ("80-82 --to 192.168.1.2:90-91", 3, "as many ports as 80-82"),
+        ("80-82 --to 192.168.1.2:65535", 3, "as many ports as 80-82"),
+        ("1000-3000 --to 192.168.1.2:4000", 3, "at most 1024 ports"),
+        ("80 --to 192.168.1.2 --ipv6", 3, "must agree"),
+        ("80 --to gateway --udp-request 00", 3, "unless protocol is UDP"),
+        ("80/udp --to gateway --udp-request xyz", 3, "hexadecimal"),
+        ("80/udp --to gateway --http-path /", 3, "needs a TCP port"),
+        ("80 --to gateway --group other", 3, "edge-gateway"),
+        ("80 --to gateway --pool-address 192.0.2.5", 3, "does not overlap"),
+        ("400-500 --to gateway", 6, "overlaps 443/tcp of expose-tcp-443"),
+        ("remove 400-500", 4, "expose-tcp-443"),
+        ("remove web", 6, "edit it by hand"),
+    ],
+)
+def test_a_refusal_changes_nothing(folder, words, code, message):
+    expose(folder, WEB)
+    before = files(folder)
+    assert message in expose(folder, words, code)
+    assert files(folder) == before
+
+
+def test_concurrent_commands_get_different_addresses(folder):
+    command, env = typer.main.get_command(app), Environment(etc=folder.parent)
+
+    def run(port):
+        command.main(["expose", str(port), "--to=gateway", "--wait=0"], obj=env, standalone_mode=False)
+
+    run(80)
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(run, range(81, 85)))
+    assert len({pool.addresses for pool in read_now(folder).pools if pool.forwards}) == 5
+
+
+def test_two_manifests_cannot_map_the_same_port(folder):
+    expose(folder, WEB)
+    text = (folder / "expose-tcp-443.yaml").read_text()
+    (folder / "second.yaml").write_text(text.replace("expose-tcp-443", "second").replace("10.79.0.1", "10.79.0.2"))
+    (problem,) = read_now(folder).problems
+    assert "spec.portMappings[0].port: value '443': must be ports that do not overlap 443/tcp" in str(problem)

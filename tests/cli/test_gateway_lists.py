@@ -1,0 +1,50 @@
+"""`join` and `gateway remove` edit the list of gateways and nothing else of the operator's manifest."""
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+from orchestrator.config.problems import ConfigError
+from orchestrator.site.gateway_lists import edit_group, valid_manifests
+
+FLOW = """# für zu Hause
+apiVersion: networking.example.net/v1alpha1
+kind: EdgeGateway
+metadata: {name: default}
+spec:
+  edges: [{name: server, endpoint: 203.0.113.10, asn: 64512}]
+  gatewayASN: 64513
+  gateways: [gw-a]  # attic
+"""
+FORMS = {
+    "flow.yaml": FLOW,
+    "block.yaml": FLOW.replace(" [gw-a]", "\n    - gw-a") + "  # no spare\n  standbys: 0\n",
+    "indentless.yaml": FLOW.replace(" [gw-a]", "\n  - gw-a"),
+    "crlf.yaml": FLOW.replace(" [gw-a]", "\n  - gw-a").replace("\n", "\r\n"),
+    "list.yaml": yaml.safe_dump({"apiVersion": "v1", "kind": "List", "items": [yaml.safe_load(FLOW)]}),
+    "group.json": json.dumps(yaml.safe_load(FLOW)),
+}
+
+
+@pytest.mark.parametrize("file", FORMS)
+def test_adding_and_removing_restores_the_text(tmp_path: Path, file: str) -> None:
+    (tmp_path / file).write_bytes(FORMS[file].encode())
+    names = "gw-b", "no", "010", "null"
+    for name in (*names, "gw-b"):
+        edit_group(tmp_path, "default", name, member=True)
+    assert sorted(valid_manifests(tmp_path).edge_gateways[0].gateways) == sorted(("gw-a", *names))
+    for name in names:
+        edit_group(tmp_path, "default", name, member=False)
+    assert (tmp_path / file).read_bytes() == FORMS[file].encode()
+    edit_group(tmp_path, "default", "gw-a", member=False)
+    assert valid_manifests(tmp_path).edge_gateways[0].gateways == ()
+
+
+def test_an_invalid_result_is_not_written(tmp_path: Path) -> None:
+    full = FLOW.replace("gw-a", ", ".join(f"gw-{number}" for number in range(255)))
+    (tmp_path / "group.yaml").write_text(full)
+    with pytest.raises(ConfigError, match="up to 255 names"):
+        edit_group(tmp_path, "default", "more", member=True)
+    assert (tmp_path / "group.yaml").read_text() == full

@@ -1,0 +1,60 @@
+"""`bgplb manifests` with single files, standard input and skipped files."""
+
+from pathlib import Path
+
+from typer.testing import CliRunner
+
+from orchestrator.cli.main import app
+from tests.cli.conftest import Run
+from tests.cli.stand_ins import Stage
+from tests.config import texts
+from tests.config.texts import EDGE_GATEWAY
+
+POOL = texts.POOL.replace("    namespaces:\n      - ingress-system\n", "")
+"""The pool that the stage's store holds."""
+
+
+def test_check_takes_a_file_that_refers_to_another(bgplb: Run, tmp_path: Path) -> None:
+    path = tmp_path / "pool.yaml"
+    path.write_text(POOL)
+    assert bgplb("manifests", "check", str(path)).stdout.splitlines() == [
+        f"note: {path}: EIPPool/external-ip-pool-1 needs EdgeGateway/edge-gateway, which is not in this file",
+        f"{path}: good: 1 EIPPool, 0 EdgeGateway",
+    ]
+
+
+def test_check_takes_standard_input(on_stage: Stage) -> None:
+    for text, code in ((EDGE_GATEWAY, 0), (EDGE_GATEWAY.replace("64512", "064512"), 3), ("", 3)):
+        result = CliRunner().invoke(app, ["manifests", "check", "-"], input=text, obj=on_stage.environment)
+        assert result.exit_code == code and "standard input: " in result.output
+
+
+def test_prune_spares_a_pool_in_a_subfolder(bgplb: Run, on_stage: Stage, tmp_path: Path) -> None:
+    folder = tmp_path / "manifests"
+    (folder / "pools").mkdir(parents=True)
+    (folder / "gateway.yaml").write_text(EDGE_GATEWAY)
+    (folder / "pools/pool.yaml").write_text(POOL)
+    (folder / "pools/retired.yaml").write_text(POOL.replace("pool-1", "pool-0"))
+    result = bgplb("manifests", "apply", str(folder), "--prune")
+    assert (result.exit_code, on_stage.leader.asked) == (6, [])
+    assert "pools/pool.yaml: EIPPool/external-ip-pool-1: kept unchanged" in result.stderr
+
+    (folder / "pool.yaml").write_text(POOL)
+    assert bgplb("manifests", "apply", str(folder)).stdout.splitlines() == [
+        "note: pools/pool.yaml: skipped: files in subfolders are not applied",
+        "note: pools/retired.yaml: skipped: files in subfolders are not applied",
+        "accepted",
+    ]
+
+
+def test_an_object_only_in_a_skipped_file_is_a_warning_or_with_strict_an_error(bgplb, tmp_path):
+    folder = tmp_path / "strict"
+    folder.mkdir()
+    (folder / "web.yaml").write_text(bgplb("config", "example", "manifests").stdout)
+    (folder / "web.txt").write_text((folder / "web.yaml").read_text())
+    assert bgplb("manifests", "check", "--strict", str(folder)).exit_code == 0
+    (folder / "p.json").write_text('{"kind": "EIPPool", "metadata": {"name": "typo"}, "spec": {"gatewayref": "x"}}')
+    for options, code in (((), 0), (("--strict",), 3)):
+        result = bgplb("manifests", "check", *options, str(folder))
+        assert result.exit_code == code
+        assert "EIPPool/typo is not applied, because p.json is skipped" in result.stderr

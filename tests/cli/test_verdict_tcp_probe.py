@@ -1,0 +1,57 @@
+"""The verdict when pings pass through a pool's owner but the edge's TCP probe does not."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import GatewayWitness, HealthCheck, NodePoolReport, PoolSpec
+from orchestrator.status.records import Reader
+from orchestrator.status.verdict import verdict
+from tests.cli.conftest import Run
+from tests.cli.stand_ins import KEYS, POOL, Stage
+from tests.cli.test_verdict import UP, lines, seen
+from tests.cli.test_view import items, status
+
+NO_TCP = replace(UP, new_connections="failing")
+
+
+@pytest.mark.parametrize("result", ["failing", "unknown"], ids=["stopped passing", "never passed"])
+def test_a_pool_is_not_counted_as_served_when_the_tcp_probe_fails_everywhere(
+    bgplb: Run, on_stage: Stage, result: str
+) -> None:
+    blocked = replace(UP, new_connections=result)
+    seen(on_stage, gw_a=blocked, gw_b=blocked)
+    assert lines(bgplb)[:2] == [
+        f"UNKNOWN: 0 of 1 pools served, cannot confirm that clients can connect to {POOL}.",
+        f"  {POOL}: the TCP probe (port 443) does not pass through gw-a, and no healthCheck is known to pass",
+    ]
+
+
+def change_spec(on_stage: Stage, **changes: object) -> None:
+    key = KEYS.spec("EIPPool", POOL)
+    on_stage.put(key, replace(Reader(items(on_stage), KEYS).one(key, PoolSpec), **changes))
+
+
+@pytest.mark.parametrize(("check", "word"), [("passing", "DEGRADED"), ("unknown", "UNKNOWN"), ("failing", "OUTAGE")])
+def test_the_health_check_decides_when_the_tcp_probe_fails(on_stage: Stage, check: str, word: str) -> None:
+    seen(on_stage, gw_a=NO_TCP, gw_b=NO_TCP)
+    change_spec(on_stage, health_check=HealthCheck("192.0.2.10", 80))
+    on_stage.put(KEYS.observed("node", "gw-a", "pool", POOL), NodePoolReport(7, True, True, service=check))
+    assert verdict(status(on_stage))["word"] == word
+
+
+@pytest.mark.parametrize(
+    ("owner", "standby", "served"),
+    [
+        pytest.param(NO_TCP, UP, 0, id="owner only"),
+        pytest.param(UP, NO_TCP, 1, id="standby only"),
+        pytest.param(replace(NO_TCP, ipv4=UP, ipv6=NO_TCP), UP, 1, id="other family"),
+        pytest.param(GatewayWitness("up", "passing"), UP, 1, id="not settled"),
+    ],
+)
+def test_only_the_tcp_probe_on_the_pools_own_path_counts(
+    on_stage: Stage, owner: GatewayWitness, standby: GatewayWitness, served: int
+) -> None:
+    change_spec(on_stage, addresses=("192.0.2.0/26",))
+    seen(on_stage, gw_a=owner, gw_b=standby)
+    assert verdict(status(on_stage))["text"].startswith(f"{served} of 1 pools served")

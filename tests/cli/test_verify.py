@@ -1,0 +1,152 @@
+"""`bgplb verify` without a lab: what it measures, and the input that it rejects."""
+
+import asyncio
+import json
+import socket
+import socketserver
+import threading
+import time
+from xml.etree import ElementTree
+
+import pytest
+import typer
+
+from orchestrator.cli import main, status
+from orchestrator.cli.environment import CliError
+from orchestrator.cli.verify import clients, command, datapath, tcp_connect
+from orchestrator.cli.verify.drill import Step, junit, outage_ms, settled
+from orchestrator.cli.verify.picture import Point
+
+
+def test_an_outage_is_from_the_first_that_failed_to_the_first_that_stood_again() -> None:
+    well = [Point(float(at), 1.0) for at in range(0, 1000, 10)]
+    assert outage_ms(well) == 0
+    cut = [Point(p.at_ms, None if 200 <= p.at_ms < 340 else 1.0) for p in well]
+    assert outage_ms(cut) == 140
+    for_good = [Point(p.at_ms, None if p.at_ms >= 200 else 1.0) for p in well]
+    assert outage_ms(for_good) == 790
+
+
+def test_a_pool_that_could_be_lost_is_left_alone() -> None:
+    assert settled({"state": "ActiveHealthy", "standby": "gw-b"})
+    assert not settled({"state": "ActiveHealthy", "standby": None})
+    assert not settled({"state": "Held", "standby": "gw-b"})
+
+
+def test_a_report_names_what_failed() -> None:
+    suite = ElementTree.fromstring(junit([Step("planned", "0 lost"), Step("unplanned", "<9 s>", ok=False)], 17.0))
+    assert (suite.get("tests"), suite.get("failures")) == ("2", "1")
+    assert [case.findtext("failure") for case in suite] == [None, "<9 s>"]
+
+
+@pytest.mark.parametrize("turns", range(1, 5))
+def test_a_connection_is_not_lost_because_we_stood_still(turns: int, capsys: pytest.CaptureFixture[str]) -> None:
+    """On a busy machine the process that knocks may have to wait for longer than it has patience."""
+
+    async def stand_still(port: int) -> None:
+        knocking = asyncio.create_task(tcp_connect.knock(socket.AF_INET, ("127.0.0.1", port)))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        time.sleep(tcp_connect.PATIENCE_S + 0.1)  # noqa: ASYNC251 - that is what is tried
+        await knocking
+
+    with socket.create_server(("127.0.0.1", 0)) as service:
+        asyncio.run(stand_still(service.getsockname()[1]))
+    _, took_ms = capsys.readouterr().out.split()
+    assert took_ms != "-"
+
+
+def test_a_connection_that_nobody_takes_is_lost(capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as service:
+        place = service.getsockname()
+    asyncio.run(tcp_connect.knock(socket.AF_INET, place))
+    assert capsys.readouterr().out.split()[1] == "-"
+
+
+class Echo(socketserver.BaseRequestHandler):
+    def handle(self):
+        while data := self.request.recv(65536):
+            self.request.sendall(data)
+
+
+def test_an_address_is_tested_without_the_lab_plugin(bgplb, monkeypatch, tmp_path):
+    monkeypatch.setattr(main, "_plugins", dict)
+    with socketserver.TCPServer(("127.0.0.1", 0), Echo) as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.bind(("127.0.0.1", 0))
+        udp.connect(udp.getsockname())  # holds the port, and refuses every other sender
+        threading.Thread(target=tcp.serve_forever, args=(0.01,), daemon=True).start()
+        ports = "--tcp-port", str(tcp.server_address[1]), "--udp-port", str(udp.getsockname()[1])
+        result = bgplb("verify", "datapath", "127.0.0.1", *ports, "--json", str(tmp_path / "rows.json"))
+        tcp.shutdown()
+    rows = {row["test"]: row for row in json.loads((tmp_path / "rows.json").read_text())["rows"]}
+    assert int(rows["TCP"]["found"].split()[0]) > 0
+    assert (result.exit_code, rows["UDP"]["found"], rows["failover"]["ok"]) == (1, "0 / 150", None)
+
+
+def test_a_test_that_hangs_is_ended(bgplb, monkeypatch):
+    monkeypatch.setattr(datapath, "ASK_TIMEOUT_S", 0.05)
+    with socket.socket(type=socket.SOCK_DGRAM) as udp, socket.create_server(("127.0.0.1", 0)) as tcp:
+        udp.bind(("127.0.0.1", 0))
+        ports = "--tcp-port", str(tcp.getsockname()[1]), "--udp-port", str(udp.getsockname()[1])
+        assert bgplb("verify", "datapath", "127.0.0.1", *ports).exit_code == 7
+
+
+def test_lab_mode_needs_the_lab_plugin(bgplb, monkeypatch):
+    assert callable(main.plugin_hook("lab", "verify_datapath"))
+    monkeypatch.setattr(main, "_plugins", dict)
+    result = bgplb("verify", "datapath")
+    assert result.exit_code == 8 and "the lab plug-in is not installed" in result.stderr
+
+
+def test_a_port_out_of_range_is_a_usage_error(bgplb):
+    result = bgplb("verify", "failover", "web", "--connect", "127.0.0.1:65536")
+    assert result.exit_code == 2 and "from 1 to 65535" in result.stderr
+
+
+FORWARD = {"address": "10.79.0.1", "protocol": "tcp", "port": 443, "end_port": 443, "check": "EveryPort"}
+MAPPING = {"address": "", "protocol": "tcp", "port": 400, "end_port": 500, "to": "10.79.0.1"}
+
+
+def test_without_a_name_only_exposed_services_or_a_single_pool_are_moved():
+    web, mail, exposed = {"name": "web"}, {"name": "mail"}, {"name": "expose-tcp-443", "forwards": [FORWARD]}
+    assert clients.default_pools([web]) == [web]
+    assert clients.default_pools([web, exposed, exposed]) == [exposed, exposed]
+    for pools, message in (([web, mail], "name the pool"), ([], "bgplb expose")):
+        with pytest.raises((CliError, typer.BadParameter), match=message):
+            clients.default_pools(pools)
+
+
+@pytest.mark.parametrize(
+    ("forward", "mapping", "service"),
+    [
+        ({}, {}, ("0.0.0.0", 443)),
+        ({}, {"address": "203.0.113.10"}, ("203.0.113.10", 443)),
+        ({"address": "fd79::1"}, {"to": "fd79::1"}, ("::", 443)),
+        ({"address": "192.0.2.10"}, {}, ("192.0.2.10", 443)),
+        ({"protocol": "udp"}, {}, None),
+        ({"check": "Host"}, {}, None),
+    ],
+)
+def test_the_client_connects_to_the_public_side_of_a_port(forward, mapping, service):
+    assert clients.exposed_service({"forwards": [FORWARD | forward], "port_mappings": [MAPPING | mapping]}) == service
+
+
+def test_without_a_name_each_pool_is_tested_once_it_has_a_standby(bgplb, monkeypatch):
+    polls, tested = {"dns": 0, "game": 0}, []
+
+    def status_now(_env, name, *_):
+        if name:
+            polls[name] += 1
+        ready = polls.get(name, 0) >= 3
+        pool = {"state": "ActiveHealthy", "owner": "gw-a", "standby": "gw-b" if ready else None}
+        pool["forwards"] = [FORWARD | {"protocol": "udp"}]
+        verdict = {"word": "OK" if ready else "DEGRADED", "reasons": ["no standby"]}
+        pools = [pool | {"name": each} for each in polls if name in (None, each)]
+        return {"pools": pools, "edges": [], "verdict": verdict}
+
+    monkeypatch.setattr(status, "AGAIN_S", 0)
+    monkeypatch.setattr(command, "status_now", status_now)
+    monkeypatch.setattr(command.drill.Drill, "run", lambda run, **_: tested.append((run.pool, polls[run.pool])))
+    result = bgplb("verify", "failover")
+    assert tested == [("dns", 3), ("game", 3)]
+    assert "PARTLY TESTED (no connections to dns; no connections to game)" in result.stdout

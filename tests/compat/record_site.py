@@ -1,0 +1,79 @@
+"""Run a release in a lab and save what it stored as a fixture in tests/compat/sites. Needs root.
+
+    python -m tests.compat.record_site COMMIT [--egress]
+
+A fixture has the etcd keys, the manifests and the daemons' state files, byte for byte. It has no private keys.
+"""
+
+import argparse
+import json
+import shutil
+import sys
+import tempfile
+from base64 import b64decode
+from dataclasses import replace
+from pathlib import Path
+
+from bgplb_lab import observe, standard, usermode
+from bgplb_lab.demo import READY_TIMEOUT_S, move_pool, standing
+from bgplb_lab.egress import demo as egress
+from bgplb_lab.etcdctl import etcdctl
+from bgplb_lab.faults import catalog
+from bgplb_lab.lab import Lab
+from bgplb_lab.topology import OWN_PROGRAMS
+
+from tests.compat.releases import install
+
+SITES = Path(__file__).with_name("sites")
+
+
+def record(bgplb: str, tenants: bool, target: Path) -> None:
+    """Record a planned move and, without tenants, also a failover and a gateway drain."""
+    programs = replace(OWN_PROGRAMS, bgplb=bgplb)
+    options = standard.Options(gateways=3, profile=standard.Profile.WAN)
+    lab = Lab("record", print, egress.topology(programs) if tenants else standard.topology(options, programs))
+    lab.programs = programs
+    with standing(lab):
+        observe.wait_ready(lab, 3 * READY_TIMEOUT_S)
+        owner = observe.wait_settled(lab, READY_TIMEOUT_S)["standby"]
+        move_pool(lab, owner, "maintenance")
+        standby = observe.wait_armed(lab, READY_TIMEOUT_S, owner)["standby"]
+        if not tenants:
+            catalog.strike(lab, "power-cut", owner, None)
+            observe.wait_armed(lab, READY_TIMEOUT_S, standby)
+            lab.inside(lab.topology.orchestrators[0], bgplb, "gateway", "drain", owner, "--reason", "power supply")
+        target.write_text(json.dumps(stored(lab), indent=1, sort_keys=True) + "\n")
+
+
+def stored(lab: Lab) -> dict[str, object]:
+    items = json.loads(etcdctl(lab, "get", "--prefix", "/bgplb/", "-w", "json"))["kvs"]
+    files = (path for path in lab.disk_folder.glob("*/lib/*") if path.suffix in (".json", ".journal"))
+    return {
+        "store": {b64decode(kv["key"]).decode(): b64decode(kv["value"]).decode() for kv in items},
+        "leased": [b64decode(kv["key"]).decode() for kv in items if kv.get("lease")],
+        "manifests": dict(lab.topology.manifests),
+        "files": {f"{path.parents[1].name}/{path.name}": path.read_text() for path in files},
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("commit")
+    parser.add_argument("--egress", action="store_true", help="record a site with tenants, on the lab's kernel")
+    parser.add_argument("--guest", type=Path, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.guest:
+        record(str(arguments.guest / "bin/bgplb"), True, arguments.guest / "results/site.json")
+        return
+    with tempfile.TemporaryDirectory() as name:
+        bgplb, results = install(arguments.commit, Path(name)), Path(name) / "results"
+        if arguments.egress:
+            argv = (sys.executable, "-m", "tests.compat.record_site", arguments.commit, "--guest", name)
+            assert usermode.run(argv, results, print, 1200) == 0
+            shutil.copyfile(results / "site.json", SITES / f"{arguments.commit}-egress.json")
+        else:
+            record(bgplb, False, SITES / f"{arguments.commit}.json")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,44 @@
+"""The released commits, and a way to run them."""
+
+import compileall
+import os
+import subprocess
+import tomllib
+import venv
+from pathlib import Path
+
+import pytest
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+RELEASES = ("7da83a8", "ab92f21")
+"""Oldest first."""
+PREVIOUS = os.environ.get("BGPLB_FROM", RELEASES[-1])
+"""The commit that the rolling upgrade tests start from."""
+
+
+def install(commit: str, folder: Path) -> str:
+    """Unpack a commit into `folder`/source and return its `bgplb` command. Skips the test without git history.
+
+    Its virtual environment borrows this one's dependencies, so nothing is downloaded. Python does not process the .pth
+    files of a borrowed directory, so no module can come from the editable installation of this checkout.
+    """
+    archive = subprocess.run(["git", "-C", str(REPOSITORY), "archive", commit], capture_output=True, check=False)
+    if archive.returncode != 0:
+        pytest.skip(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
+    venv.create(folder, symlinks=True)
+    source = folder / "source"
+    source.mkdir()
+    subprocess.run(["tar", "-xC", str(source)], input=archive.stdout, check=True)
+    for package in ("fsm", "birdctl", "dataplane", "orchestrator"):
+        compileall.compile_dir(source / package, quiet=1)  # on the lab's kernel, the folder is read-only
+    (packages,) = folder.glob("lib/*/site-packages")
+    (packages / "bgplb.pth").write_text(f"{source}\n{source}/deploy/python\n{Path(pytest.__file__).parents[1]}\n")
+    metadata = packages / "bgplb-0.1.0.dev0.dist-info"  # where these releases read their version and plug-ins
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: bgplb\nVersion: 0.1.0.dev0\n")
+    plugins = tomllib.loads((source / "pyproject.toml").read_text())["project"]["entry-points"]["bgplb.cli"]
+    (metadata / "entry_points.txt").write_text("\n".join(["[bgplb.cli]", *map(" = ".join, plugins.items())]))
+    command = folder / "bin/bgplb"
+    command.write_text(f"#!{folder}/bin/python -I\nfrom orchestrator.cli.main import main\n\nmain()\n")
+    command.chmod(0o755)
+    return str(command)

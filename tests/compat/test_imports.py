@@ -1,0 +1,60 @@
+"""Every module path and public name of ab92f21 still imports, and those of 7da83a8 that were only moved.
+
+A line of python_names.txt is a module and its names. Functions carry their parameters; `name=` is keyword-only.
+A release adds to that file, and nothing is ever removed from it.
+"""
+
+import inspect
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from dataplane.aliases import MODULES
+
+RELEASED = [line.split() for line in Path(__file__).with_name("python_names.txt").read_text().splitlines()]
+
+
+def breaks(module, entry):
+    path, is_function, parameters = entry.rstrip(")").partition("(")
+    parent, _, name = path.rpartition(".")
+    owner = getattr(module, parent, None) if parent else module
+    if not hasattr(owner, name):
+        return not any(name in inspect.get_annotations(base) for base in getattr(owner, "__mro__", ()))
+    if not is_function:
+        return False
+    released = list(filter(None, parameters.split(",")))
+    positional = [each for each in released if not each.endswith("=")]
+    signature = inspect.signature(getattr(owner, name))
+    current = [each for each in signature.parameters.values() if each.name not in ("self", "cls")]
+    keywords = {each[:-1]: None for each in released if each.endswith("=")}
+    try:
+        signature.replace(parameters=current).bind(*positional, **keywords)
+    except TypeError:
+        return True
+    return [each.name for each in current[: len(positional)]] != positional
+
+
+def test_released_names_import_and_take_their_released_arguments():
+    modules = [(path, import_module(path), entries) for path, *entries in RELEASED]
+    assert [f"{path}.{each}" for path, module, entries in modules for each in entries if breaks(module, each)] == []
+
+
+def test_a_released_path_gives_the_same_module_object():
+    for old, new in MODULES.items():
+        assert import_module(old) is import_module(new) or new.startswith(f"{old}.")
+
+
+@pytest.mark.parametrize("path", ["dataplane.keys", "orchestrator.clock", "bgplb_lab.echo"])
+def test_a_released_path_works_as_the_first_import(path):
+    subprocess.run([sys.executable, "-I", "-c", f"import {path}"], check=True)
+
+
+def test_a_released_path_runs_as_a_program():
+    old, new = (
+        subprocess.run([sys.executable, "-m", path], capture_output=True, text=True, check=False)
+        for path in ("bgplb_lab.echo", "bgplb_lab.guest.echo")
+    )
+    assert (old.returncode, old.stderr.splitlines()[-1]) == (new.returncode, new.stderr.splitlines()[-1])

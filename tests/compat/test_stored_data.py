@@ -1,0 +1,170 @@
+"""What the releases stored opens whole, and is migrated automatically."""
+
+import json
+from itertools import count
+
+import pytest
+
+from fsm.records import AgentBase
+from orchestrator.agents.edge.journal import Delta, EdgeJournal
+from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.node.egress_state import EgressState
+from orchestrator.agents.node.state import NodeState
+from orchestrator.agents.validation import sound_fence, sound_pools
+from orchestrator.daemon.state_file import load
+from orchestrator.intent.folder import read_now
+from orchestrator.store.admission import admit
+from orchestrator.store.generation import FORMAT, Memory
+from orchestrator.store.keys import Keys
+from orchestrator.store.migrations import FORMAT_1_VERSION, NO_GROUP, legacy_config_owner
+from orchestrator.store.port import DeletePrefix, Indeterminate, Put
+from orchestrator.store.records import decode, encode
+from tests.compat.releases import RELEASES
+from tests.compat.stored import SITES
+from tests.contract.store.fake import FakeStore
+
+KEYS = Keys()
+OLDEST = SITES["7da83a8"]
+LEGACY = {key: agent for key in OLDEST.store if (agent := legacy_config_owner(KEYS, key))}
+STATE_FILES = {"edge.json": EdgeState, "node.json": NodeState, "egress.json": EgressState, "store.json": Memory}
+each_site = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
+
+
+def restricted(new, old):
+    """Return `new` without the fields that `old` lacks."""
+    if isinstance(old, dict):
+        return {key: restricted(new[key], inner) for key, inner in old.items()}
+    return [restricted(*pair) for pair in zip(new, old, strict=True)] if isinstance(old, list) else new
+
+
+def assert_whole(record, text):
+    assert restricted(json.loads(encode(record)), json.loads(text)) == json.loads(text)
+
+
+def stored_format(plane):
+    return json.loads(plane.server.items[KEYS.meta].value).get("format")
+
+
+def assert_migrated(plane, site):
+    store = {key: kv.value.decode() for key, kv in plane.durable().items()}
+    assert json.loads(store[KEYS.meta]) == json.loads(site.store[KEYS.meta]) | {"format": FORMAT}
+    assert store.keys() >= site.store.keys() - site.leased - LEGACY.keys()
+    assert not store.keys() & LEGACY.keys()
+    for key, text in site.store.items():
+        if key in LEGACY:
+            assert_whole(json.loads(store[KEYS.desired(*LEGACY[key], "group", "edge-gateway")]), text)
+        elif key.startswith((KEYS.histories_prefix, KEYS.requests_prefix, f"{KEYS.specs_prefix}GatewayDrain/")):
+            assert store[key] == text
+        elif key.startswith(KEYS.machines_prefix):
+            assert all(json.loads(store[key])[field] == json.loads(text)[field] for field in ("owner", "epoch"))
+
+
+def restore_with_upgraded_agents(plane, site):
+    plane.server.commit(site.puts())
+    for key in plane.server.below(f"{KEYS.specs_prefix}Identity/"):
+        plane.register(*key.rpartition("/")[2].split("."))
+
+
+def test_every_release_has_a_fixture():
+    assert SITES.keys() >= set(RELEASES)
+    assert {name.partition("/")[2] for site in SITES.values() for name in site.files} >= STATE_FILES.keys()
+    assert len(LEGACY) == 4
+
+
+@each_site
+def test_every_record_is_read_with_all_its_fields(site):
+    for key in site.store.keys() - LEGACY.keys():
+        if record := admit(KEYS.parse(key), key, site.store[key].encode()):
+            assert_whole(record, site.store[key])
+        else:
+            assert key.startswith((KEYS.meta, KEYS.leader, KEYS.epoch_counter, KEYS.heartbeats_prefix))
+
+
+@each_site
+def test_state_files_and_manifests_are_read_whole(site, tmp_path):
+    site.unpack(tmp_path)
+    assert not read_now(tmp_path / "manifests").problems
+    for name, type_ in STATE_FILES.items():
+        for path in tmp_path.glob(f"*/{name}"):
+            assert_whole(state := load(path, type_, None), path.read_text())
+            assert type_ is not NodeState or sound_pools(state.pools) == (state.pools, {})
+    for line in site.files["edge-1/edge.journal"].splitlines()[1:]:
+        assert_whole(decode(line[9:].encode(), Delta), line[9:])
+    edge = EdgeJournal(tmp_path / "edge-1/edge.json").load(EdgeState(""))
+    assert len(edge.base.tunnels) == 3 and edge.fence.pools and sound_fence(edge.fence) == (edge.fence, {})
+    for pool, accepted in edge.fence.pools.items():
+        record = json.loads(site.store[KEYS.machine("pool", pool)])
+        assert (accepted.command.owner, accepted.command.epoch) == (record["owner"], record["epoch"])
+
+
+@each_site
+async def test_the_leader_migrates_the_store_once(plane, site):
+    restore_with_upgraded_agents(plane, site)
+    await plane.start()
+    await plane.run(3)
+    assert_migrated(plane, site)
+    before = {key: kv for key, kv in plane.durable().items() if key == KEYS.meta or "/group/" in key}
+    await plane.start()
+    await plane.run(2)
+    assert plane.lives.living.election.leader_create_revision
+    assert plane.durable().items() >= before.items()
+
+
+class CutOff(FakeStore):
+    """Loses its connection for good between committing a transaction and receiving the reply."""
+
+    def __init__(self, server, after):
+        super().__init__(server)
+        self.left = after
+
+    async def txn(self, guards, ops):
+        result = await super().txn(guards, ops)
+        self.left -= 1
+        if self.left >= 0:
+            return result
+        self.reachable = False
+        raise Indeterminate("connection lost")
+
+
+async def test_the_next_leader_finishes_a_migration_that_was_interrupted_at_any_transaction(plane):
+    for after in count():
+        await plane.kill()
+        plane.server.commit([DeletePrefix(KEYS.prefix)])
+        restore_with_upgraded_agents(plane, OLDEST)
+        await plane.start(store := CutOff(plane.server, after))
+        await plane.run(2)
+        await plane.start()
+        await plane.run(2)
+        assert_migrated(plane, OLDEST)
+        if store.reachable:
+            break
+    assert after > len(LEGACY)
+
+
+async def test_agents_that_are_old_or_offline_keep_a_current_key_until_they_are_upgraded(plane):
+    plane.server.commit(OLDEST.puts())
+    plane.register("node", "gw-a", FORMAT_1_VERSION)
+    plane.register("node", "gw-b")
+    await plane.start()
+    await plane.run(2)
+    group = KEYS.spec("EdgeGateway", "edge-gateway")
+    plane.server.commit([Put(group, encode(json.loads(OLDEST.store[group]) | {"mtu": 1333}))])
+    await plane.run(2)
+    left = {LEGACY[key][1]: json.loads(kv.value)["mtu"] for key, kv in plane.durable().items() if key in LEGACY}
+    assert (left, stored_format(plane)) == ({"edge-1": 1333, "gw-a": 1333, "gw-c": 1333}, None)
+    for agent in LEGACY.values():
+        plane.register(*agent)
+    await plane.run(2)
+    assert stored_format(plane) == FORMAT
+
+
+async def test_a_gateway_that_was_removed_while_offline_still_has_its_tunnels_removed(plane):
+    restore_with_upgraded_agents(plane, OLDEST)
+    plane.server.commit([Put(f"{KEYS.desired_prefix('node', 'gw-x')}base", encode(AgentBase()))])
+    await plane.start()
+    await plane.run(2)
+    plane.register("node", "gw-x")
+    await plane.run(2)
+    key = KEYS.desired("node", "gw-x", "group", NO_GROUP)
+    assert plane.server.below(KEYS.desired_prefix("node", "gw-x")) == [key]
+    assert (plane.server.items[key].value, stored_format(plane)) == (encode(AgentBase()), FORMAT)

@@ -1,0 +1,53 @@
+"""The commands, flags, JSON keys, fields, chart values, metrics and routes of all releases still exist.
+
+surface.txt is what surface.py prints for the releases. After a release: `python -m tests.compat.test_surface`.
+"""
+
+import asyncio
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from orchestrator.daemon.clock import BootClock
+from orchestrator.store.etcd import EtcdStore
+from tests.compat.releases import RELEASES, REPOSITORY, install
+from tests.compat.stored import SITES
+from tests.contract.store.cluster import free_ports, need_etcd, running
+
+RELEASED = Path(__file__).with_name("surface.txt")
+
+
+async def restore(endpoints, sites):
+    store = EtcdStore(endpoints, BootClock(), attempt_timeout_s=30, call_timeout_s=60)
+    for name in sites:
+        await store.txn([], SITES[name].puts(f"/{name}/", leased=True))
+    await store.close()
+
+
+def surface_of(python, source, sites):
+    need_etcd()
+    with running(1) as etcd:
+        asyncio.run(restore(etcd.endpoints, sites))
+        argv = [python, "-I", RELEASED.with_suffix(".py"), source, etcd.endpoints[0], str(free_ports(1)[0])]
+        return set(subprocess.check_output([*argv, *(f"/{name}/" for name in sites)], text=True).splitlines())
+
+
+@pytest.mark.servers
+def test_nothing_released_is_removed_and_nothing_becomes_required():
+    released, current = set(RELEASED.read_text().splitlines()), surface_of(sys.executable, REPOSITORY, SITES)
+    assert sorted(item for item in released - current if not item.endswith(" required")) == []
+    parents = {item.removesuffix(": object") for item in released}
+    required = (item for item in current - released if item.endswith(" required"))
+    assert sorted(item for item in required if item.rpartition(".")[0] in parents) == []
+
+
+if __name__ == "__main__":
+    items = set()
+    for commit in RELEASES:
+        with tempfile.TemporaryDirectory() as folder:
+            install(commit, Path(folder))
+            items |= surface_of(f"{folder}/bin/python", f"{folder}/source", [s for s in SITES if s.startswith(commit)])
+    RELEASED.write_text("".join(f"{item}\n" for item in sorted(items)))

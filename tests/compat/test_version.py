@@ -1,0 +1,36 @@
+"""The version tells builds apart, and depends on nothing but the source."""
+
+import shutil
+import subprocess
+import sys
+
+from packaging.version import Version
+from typer.testing import CliRunner
+
+from orchestrator.cli.main import app
+from orchestrator.store.migrations import FORMAT_1_VERSION
+from orchestrator.version import build_version
+from tests.compat.releases import REPOSITORY
+
+
+def test_the_command_line_and_the_package_metadata_report_it():
+    version = build_version()
+    assert CliRunner().invoke(app, ["--version"]).stdout == f"bgplb {version}\n"
+    assert CliRunner().invoke(app, ["version"]).stdout.startswith(f"bgplb {version},")
+    assert subprocess.check_output([sys.executable, "setup.py", "-V"], cwd=REPOSITORY, text=True).strip() == version
+    assert Version(version) > Version(FORMAT_1_VERSION)
+
+
+def test_it_changes_with_the_source_and_with_nothing_else(tmp_path):
+    for package in ("birdctl", "dataplane", "fsm", "orchestrator", "deploy/lab"):
+        shutil.copytree(REPOSITORY / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "fsm/.#core.py").symlink_to("an editor's lock")
+    (tmp_path / "fsm/core.py~").touch()
+    seen = {build_version(tmp_path)}
+    assert seen == {build_version()}
+    for name in ("fsm/core.py", "orchestrator/status/page.html", "deploy/lab/verify.py", "birdctl/new.py"):
+        with (tmp_path / name).open("a") as file:
+            file.write("\n")
+        seen.add(build_version(tmp_path))
+    (tmp_path / "birdctl/new.py").rename(tmp_path / "birdctl/new2.py")
+    assert len(seen | {build_version(tmp_path)}) == 6

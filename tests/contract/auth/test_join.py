@@ -1,0 +1,340 @@
+"""The join endpoint, its client and the commands around them, over TLS on loopback with a real etcd."""
+
+import asyncio
+import json
+import os
+import pwd
+import socket
+import ssl
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import aiohttp
+import pytest
+from typer.testing import CliRunner
+
+from orchestrator.cli.environment import Environment, Exit
+from orchestrator.cli.main import app
+from orchestrator.cli.site import generate
+from orchestrator.daemon.clock import BootClock
+from orchestrator.intent.folder import read_now
+from orchestrator.kube.identity import asked_by, new_key
+from orchestrator.site import install
+from orchestrator.site.description import Decider, Join
+from orchestrator.site.generate import read
+from orchestrator.site.host_bundle import File
+from orchestrator.site.join import endpoint
+from orchestrator.site.join.access import KEYS
+from orchestrator.site.join.admission import Admission
+from orchestrator.site.join.client import Client
+from orchestrator.site.join.membership import Membership
+from orchestrator.site.join.protocol import Denied, JoinReply, JoinRequest, Token, Unreachable, make_csr, read_csr
+from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
+from orchestrator.store.certificates import Authority, end_of
+from orchestrator.store.etcd import EtcdStore, Tls
+from orchestrator.store.port import Refused
+from tests.contract.store.cluster import EtcdCluster, need_etcd
+
+HOST = "127.0.0.1"
+
+
+def invoke(etc: Path, line: str, days: float = 0) -> tuple[int, str]:
+    """Run a command on the host whose files are in `etc` and whose clock is `days` ahead."""
+    now_ms = round((datetime.now(UTC) + timedelta(days=days)).timestamp() * 1000)
+    env = Environment(etc=etc, run=etc / "run", is_root=lambda: True, wall_ms=lambda: now_ms)
+    done = CliRunner().invoke(app, line.split(), obj=env, catch_exceptions=False)
+    return done.exit_code, done.output
+
+
+@pytest.fixture(scope="module")
+def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, EtcdCluster]]:
+    need_etcd()
+    etc = tmp_path_factory.mktemp("server")
+    pki, file = etc / "site/pki", etc / SITE_FILE
+    for folder in ("site", "manifests", "join"):
+        (etc / folder).mkdir()
+    file.write_text(site_text(Decider(name="server", address=HOST), Join(host="server")))
+    (etc / GROUP_FILE).write_text(group_text(read_server(etc)).replace(HOST, "203.0.113.10"))
+    flags = f"--cert-file={pki}/etcd-server.pem --key-file={pki}/etcd-server.key --trusted-ca-file={pki}/ca.pem"
+    cluster = EtcdCluster(1, (*flags.split(), "--client-cert-auth=true"), scheme="https")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("orchestrator.site.etcd.settings.CLIENT_PORT", int(cluster.endpoints[0].rpartition(":")[2]))
+        patch.setattr("orchestrator.site.preflight.check_programs", lambda: pytest.fail("it would change this host"))
+        patch.setattr(install, "_user", lambda name: pwd.getpwuid(os.getuid())[2:4])
+        generate(read(file), file)
+        copies = {name: File((pki / name).read_text()) for name in ("ca.pem", "etcd-server.pem")}
+        install.carry_out(etc, install.compare(etc, "server", copies))
+        try:
+            cluster.start_all()
+            assert invoke(etc, f"etcd bootstrap-auth --node manual --enable --config {etc}/site/etcd-root.yaml")[0] == 0
+            yield etc, cluster
+        finally:
+            cluster.close()
+
+
+class ManualClock(BootClock):
+    """Stands still, so that rate windows and deadlines end only when the test says so."""
+
+    time_s = 0.0
+
+    def now(self) -> float:
+        return self.time_s
+
+
+class Site(AsyncExitStack):
+    """A server with a running join endpoint. `requests` has all that reached any endpoint."""
+
+    def __init__(self, etc: Path, etcd: EtcdCluster) -> None:
+        super().__init__()
+        self.etc, self.etcd, self.clock, self.requests = etc, etcd, ManualClock(), list[JoinRequest]()
+        self.ca, self.key = ((etc / f"site/pki/ca.{kind}").read_bytes() for kind in ("pem", "key"))
+        self._admission = Admission(etc, self.ca, self.key, BootClock(), lambda: datetime.now(UTC))
+        self.tls = endpoint.server_context(self.ca, self.key, datetime.now(UTC))
+        self.client = self.listen(self.ca, self.tls)
+
+    async def process(self, request: JoinRequest) -> JoinReply:
+        self.requests.append(request)
+        return await self._admission.process(request)
+
+    def listen(self, ca: bytes, tls: ssl.SSLContext) -> Client:
+        listener = self.enter_context(socket.create_server((HOST, 0)))
+        task = asyncio.create_task(endpoint.Endpoint(self.process, ca, tls, self.clock).serve(listener, None))
+        self.push_async_callback(asyncio.wait, [task])
+        self.callback(task.cancel)
+        return Client(HOST, listener.getsockname()[1])
+
+    async def run(self, line: str, code: int = 0, etc: Path | None = None, days: float = 0) -> str:
+        found, output = await asyncio.to_thread(invoke, etc or self.etc, line, days)
+        assert found == code, output
+        assert "PRIVATE KEY" not in output
+        return output
+
+    async def token(self, options: str = "", days: float = 0) -> Token:
+        return Token.parse((await self.run(f"token create {options}", days=days)).split()[4])
+
+    def host(self, name: str) -> Membership:
+        return Membership(self.client, name, self.ca.decode(), new_key().decode())
+
+    def gateways(self) -> tuple[str, ...]:
+        return read_now(self.etc / "manifests").edge_gateways[0].gateways
+
+    def store(self, certificate: str, key: str) -> EtcdStore:
+        store = EtcdStore(self.etcd.endpoints, BootClock(), Tls(self.ca, certificate.encode(), key.encode()))
+        self.push_async_callback(store.close)
+        return store
+
+    def files(self) -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in self.etc.rglob("*") if path.is_file()}
+
+
+@pytest.fixture
+async def site(server_files: tuple[Path, EtcdCluster]) -> AsyncIterator[Site]:
+    async with Site(*server_files) as made:
+        yield made
+
+
+async def test_a_gateway_gets_its_own_permissions_and_the_server_no_secret(site: Site) -> None:
+    host, token = site.host("first"), await site.token()
+    store = site.store((await host.request(token)).certificate, host.key)
+    await store.delete(KEYS.heartbeat("node", "first"))
+    with pytest.raises(Refused):
+        await store.put(KEYS.heartbeat("edge", "server"), b"")
+    assert "first" in site.gateways()
+    listed = await site.run("token list -o json")
+    assert [each["used_by"] for each in json.loads(listed)["tokens"] if each["id"] == token.id] == [["first"]]
+    assert token.secret not in f"{site.files()} {listed}"
+    assert host.key.splitlines()[1] not in f"{site.files()} {site.requests}"
+
+
+async def test_a_failed_join_is_one_error_and_changes_neither_host(site: Site, tmp_path: Path) -> None:
+    good, revoked, expired = await site.token(), await site.token(), await site.token(days=-2)
+    single, named = await site.token("--uses 1"), await site.token("--name other")
+    await site.run(f"token revoke {revoked.text()}")
+    await site.host("taken").request(single)
+    closed = site.enter_context(socket.socket())
+    closed.bind((HOST, 0))
+    before = site.files()
+    for server, token, name, code, message in (
+        (site.client, replace(good, secret="0" * 32), "new", Exit.REFUSED, "the token is wrong"),
+        (site.client, replace(good, id="0" * 8), "new", Exit.REFUSED, "the token is wrong"),
+        (site.client, expired, "new", Exit.REFUSED, "has expired"),
+        (site.client, revoked, "new", Exit.REFUSED, "is revoked"),
+        (site.client, single, "new", Exit.REFUSED, "is used up"),
+        (site.client, named, "new", Exit.REFUSED, "is for the name other"),
+        (site.client, replace(good, pin="0" * 64), "new", Exit.REFUSED, "another CA"),
+        (site.client, replace(good, pin="0"), "new", Exit.BAD_INPUT, "not a token"),
+        *((site.client, good, name, Exit.REFUSED, f"{name} is taken") for name in ("taken", "server", "manual")),
+        (site.client, good, "../new", Exit.BAD_INPUT, "must be DNS labels"),
+        (f"{HOST}:{closed.getsockname()[1]}", good, "new", Exit.UNREACHABLE, "Connection refused"),
+        (f"{HOST}:65536", good, "new", Exit.BAD_INPUT, "optional :PORT"),
+    ):
+        site.clock.time_s += endpoint.WINDOW_S
+        output = await site.run(f"join {server} --token {token.text()} --name {name}", code, tmp_path / "etc")
+        (line,) = (line for line in output.splitlines() if line.startswith("bgplb:"))
+        assert message in line
+        assert token.secret not in output
+    assert (os.listdir(tmp_path), site.files()) == ([], before)
+
+
+async def test_the_token_is_not_sent_to_an_impostor(site: Site, tmp_path: Path) -> None:
+    token, other = await site.token(), Authority("bgplb-ca", datetime.now(UTC), 1)
+    foreign = endpoint.server_context(other.pem.encode(), other.key.encode(), datetime.now(UTC))
+    member = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    member.load_cert_chain(*(site.etc / f"site/pki/etcd-server.{kind}" for kind in ("pem", "key")))
+    for ca, tls in ((other.pem.encode(), foreign), (site.ca + other.pem.encode(), foreign), (site.ca, member)):
+        await site.run(f"join {site.listen(ca, tls)} --token {token.text()} --name new", Exit.REFUSED, tmp_path)
+    assert site.requests == []
+
+
+async def test_a_token_gets_no_other_identity(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    token, key = await site.token(), new_key()
+    lines = make_csr("new", key).splitlines()
+    lines[-3] = lines[-3][:-8] + "A" * 8  # within the signature
+    monkeypatch.setattr("orchestrator.kube.identity.USER", "")
+    users = "root", "bgplb-edge-server", "bgplb-node-manual", "bgplb-node-new_0123456789ab", endpoint.SERVER_NAME
+    for csr in ("", "\n".join(lines), *(asked_by(user, key).decode() for user in users)):
+        with pytest.raises(Denied, match="certificate request"):
+            await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))
+
+
+async def test_only_one_of_two_hosts_gets_a_name(site: Site) -> None:
+    token = await site.token()
+    results = await asyncio.gather(*(site.host("twin").request(token) for _ in "ab"), return_exceptions=True)
+    assert {type(each) for each in results} == {JoinReply, Denied}
+
+
+async def test_a_retry_completes_a_join_that_used_up_its_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object) -> None:
+        raise Refused("etcd is full")
+
+    host, token = site.host("retried"), await site.token("--uses 1")
+    with monkeypatch.context() as patch, pytest.raises(Unreachable, match="problem with its etcd"):
+        patch.setattr("orchestrator.site.join.access.Access.grant", fail)
+        await host.request(token)
+    await site.store((await host.request(token)).certificate, host.key).get(KEYS.meta)
+    assert site.gateways().count("retried") == 1
+
+
+async def test_a_removed_gateway_stays_out_when_its_name_is_reused(site: Site) -> None:
+    old, new, token = site.host("reused"), site.host("reused"), await site.token()
+    connected = site.store((await old.request(token)).certificate, old.key)
+    await connected.get(KEYS.meta)
+    await site.run("gateway remove reused")
+    assert "reused" not in site.gateways()
+    await site.run("gateway remove reused", Exit.NOT_FOUND)
+    await site.store((await new.request(token)).certificate, new.key).get(KEYS.meta)
+    with pytest.raises(Refused):
+        await connected.get(KEYS.meta)
+    for proof in (None, token):
+        with pytest.raises(Denied, match="was removed"):
+            await old.request(proof)
+
+
+async def test_a_broken_manifest_does_not_prevent_revocation(site: Site) -> None:
+    host, broken = site.host("urgent"), site.etc / "manifests/broken.yaml"
+    store = site.store((await host.request(await site.token())).certificate, host.key)
+    broken.write_text("[")
+    site.callback(broken.unlink, missing_ok=True)
+    assert "access is revoked" in await site.run("gateway remove urgent --force", Exit.BAD_INPUT)
+    with pytest.raises(Refused):
+        await store.get(KEYS.meta)
+    broken.unlink()
+    await site.run("gateway remove urgent")
+    assert "urgent" not in site.gateways()
+
+
+async def test_the_site_file_cannot_revive_a_removed_gateways_certificate(site: Site) -> None:
+    file = site.etc / SITE_FILE
+    before = file.read_text()
+    site.callback(file.write_text, before)
+    file.write_text(listed := before.replace("gateways: []", "gateways:\n- name: bundled\n  address: 10.10.0.11"))
+    await asyncio.to_thread(generate, read(file), file)
+    await site.run(f"etcd bootstrap-auth --node bundled --config {file.parent}/etcd-root.yaml")
+    store = site.store(*((file.parent / f"pki/bgplb-node-bundled.{kind}").read_text() for kind in ("pem", "key")))
+    await store.get(KEYS.meta)
+    await site.run(f"gateway remove bundled --site {file}")
+    assert file.read_text() == before
+    file.write_text(listed)
+    assert "must be a new name" in await site.run(f"site apply {file}", Exit.BAD_INPUT)
+    with pytest.raises(Refused):
+        await store.get(KEYS.meta)
+
+
+@pytest.mark.parametrize(("age_days", "due"), [(44, False), (46, True), (200, True)])
+async def test_a_gateway_renews_from_half_the_lifetime_on(site: Site, tmp_path: Path, age_days: int, due: bool) -> None:
+    host, then = site.host(f"aged-{age_days}"), datetime.now(UTC) - timedelta(days=age_days)
+    await host.request(await site.token())
+    public_key = read_csr(make_csr(host.name, host.key.encode())).public_key
+    old = Authority("", then, 90, (site.ca, site.key)).certify("old", public_key)
+    install.carry_out(tmp_path, install.compare(tmp_path, host.name, host.files() | {host.certificate_file: File(old)}))
+    await site.run("renew", etc=tmp_path)
+    new = (tmp_path / host.certificate_file).read_text()
+    assert (end_of(new) > end_of(old)) == due
+    if due:
+        await site.store(new, host.key).get(KEYS.meta)
+
+
+async def test_the_server_renews_and_etcd_needs_no_restart(site: Site) -> None:
+    before = site.files()
+    assert "no certificate is due" in await site.run("renew", days=400)
+    await site.run("renew", days=420)
+    changed = {path for path, content in site.files().items() if content != before[path]}
+    leaves = {path for path in before if path.suffix == ".pem" and path.stem != "ca"}
+    assert changed == {*leaves, site.etc / install.RECORD}
+    await site.run("renew")  # the clock is right again, and the certificates are not valid yet
+    tls = ssl.create_default_context(cadata=site.ca.decode())
+    tls.load_cert_chain(site.etc / "site/pki/root.pem", site.etc / "site/pki/root.key")
+    _, writer = await asyncio.open_connection(HOST, int(site.etcd.endpoints[0].rpartition(":")[2]), ssl=tls)
+    served = ssl.DER_cert_to_PEM_cert(writer.get_extra_info("ssl_object").getpeercert(True))
+    writer.transport.abort()
+    assert served == (site.etc / "etcd-server.pem").read_text()
+
+
+async def test_size_and_rate_are_limited(site: Site) -> None:
+    async def post(body: bytes, **options: bool) -> int:
+        async with (
+            aiohttp.ClientSession() as session,
+            session.post(f"https://{site.client}/v1/join", data=body, ssl=False, **options) as response,
+        ):
+            return response.status
+
+    assert [await post(b" " * 9000), await post(b" " * 9000, chunked=True)] == [413, 413]
+    assert {await post(body) for body in (b"", b"[]", b'{"csr": "\xff"}', b'{"x":' + b"[" * 8000)} == {400}
+    site.clock.time_s += endpoint.WINDOW_S
+    limit = endpoint.PER_WINDOW
+    assert [await post(b"") for _ in range(2 * limit)] == [400] * limit + [429] * limit
+    with pytest.raises(aiohttp.ClientError):
+        await post(b"")
+    site.clock.time_s += endpoint.WINDOW_S
+    assert await post(b"") == 400
+
+
+async def test_stalled_connections_are_limited_and_closed(site: Site) -> None:
+    async def stall() -> asyncio.StreamReader:
+        tls = ssl.create_default_context(cadata=site.ca.decode())
+        reader, writer = await asyncio.open_connection(
+            HOST, site.client.port, ssl=tls, server_hostname=endpoint.SERVER_NAME
+        )
+        site.callback(writer.close)
+        writer.write(b"POST /v1/join HTTP/1.1\r\n")
+        return reader
+
+    for _ in range(endpoint.MAX_OPEN_PER_SOURCE):  # failed handshakes must not count as open
+        reader, writer = await asyncio.open_connection(HOST, site.client.port)
+        writer.write(b"GET / HTTP/1.1\r\n\r\n")
+        await asyncio.gather(reader.read(), return_exceptions=True)
+        writer.close()
+    readers = [await stall() for _ in range(endpoint.MAX_OPEN_PER_SOURCE)]
+    with pytest.raises(OSError):
+        await stall()
+    site.clock.time_s += endpoint.CONNECTION_S
+    await asyncio.gather(*(reader.read() for reader in readers), return_exceptions=True)
+    await stall()
+
+
+async def test_the_endpoint_returns_when_idle(site: Site) -> None:
+    with socket.create_server((HOST, 0)) as listener:
+        await endpoint.Endpoint(site.process, site.ca, site.tls, site.clock).serve(listener, 0.01)

@@ -1,0 +1,179 @@
+"""The replication rules on two real conntrack tables, with the test as the transport."""
+
+import socket
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+import pytest
+
+from dataplane.conntrack import wire
+from dataplane.conntrack.control import Sharing, Status
+from dataplane.conntrack.replication import Replicator
+from dataplane.conntrack.table import Table
+from dataplane.conntrack.wire import COPY, NEWS, TCP, Connection
+from dataplane.host.namespace import entered
+from orchestrator.daemon.clock import BootClock
+from tests.contract.kernel.conftest import eventually, inside
+from tests.dataplane.test_conntrack import connection
+
+pytestmark = pytest.mark.root
+
+STANDBY = Sharing("lan0", "10.10.0.1", ("10.0.0.0/24",))
+OWNER = replace(STANDBY, active=("192.0.2.200",))
+DAY_S = 86_400
+FLOW = connection(protocol=TCP, timeout_s=DAY_S)
+
+
+class Gateway:
+    def __init__(self, namespace: str, wanted: Sharing) -> None:
+        self.namespace, self.status = namespace, Status()
+        with entered(namespace):
+            self.table, self.outside = Table(), Table()
+        self.set_established_timeout(DAY_S)
+        self.replicator = Replicator(self.table, wanted, self.status, BootClock())
+
+    def set_established_timeout(self, seconds: int) -> None:
+        setting = f"net.netfilter.nf_conntrack_tcp_timeout_established={seconds}"
+        assert inside(self.namespace, "sysctl", "-qw", setting).returncode == 0
+        with entered(self.namespace):
+            self.table.read_timeouts()
+
+    def packet(self, one: Connection, event: bool = True) -> None:
+        """Change the table as a packet would. One that only extends the timeout raises no event."""
+        (self.outside if event else self.table).put([(NEWS, one)], bool)
+
+    def timeout_s(self, one: Connection = FLOW) -> int | None:
+        (found,) = self.table.get([one])
+        return found.timeout_s if found else None
+
+    def send_events(self, peer: "Gateway") -> None:
+        entries, deletions = self.replicator.on_events(self.table.events())
+        peer.replicator.delete(one for _, one in decoded(deletions))
+        peer.replicator.install(decoded(entries))
+
+    def scan(self, peer: "Gateway", full: bool = False) -> list[tuple[int, Connection]]:
+        self.replicator.begin_scan(full=full)
+        return self.finish_scan(peer)
+
+    def finish_scan(self, peer: "Gateway") -> list[tuple[int, Connection]]:
+        sent = []
+        while self.replicator.scanning:
+            sent += decoded(self.replicator.continue_scan())
+        self.replicator.delete(one for _, one in decoded(peer.replicator.install(sent)))
+        return sent
+
+
+def decoded(records: list[bytes]) -> list[tuple[int, Connection]]:
+    return list(wire.unpack(b"".join(records), 0))
+
+
+def about(seconds: int) -> object:
+    return pytest.approx(seconds - 10, abs=10)
+
+
+Pair = tuple[Gateway, Gateway]
+
+
+@pytest.fixture
+def pair(make_namespace: Callable[[], str]) -> Iterator[Pair]:
+    """An owner with one established connection, and a standby with its replica."""
+    owner, standby = made = Gateway(make_namespace(), OWNER), Gateway(make_namespace(), STANDBY)
+    owner.packet(FLOW)
+    owner.send_events(standby)
+    assert standby.timeout_s() == about(DAY_S)
+    yield made
+    for each in made:
+        each.table.close()
+        each.outside.close()
+
+
+async def test_replicas_expire_with_their_originals(pair: Pair) -> None:
+    owner, standby = pair
+    flows = [connection(port=1, protocol=TCP, timeout_s=3), connection(port=2, timeout_s=3)]
+    for gateway in pair:
+        gateway.set_established_timeout(3)
+    for one in flows:
+        owner.packet(one)
+    owner.send_events(standby)
+    assert all(standby.table.get(flows))
+    await eventually(lambda: not any(standby.table.get(flows) + owner.table.get(flows)), "all have expired", 15)
+    standby.scan(owner, full=True)
+    assert not any(owner.table.get(flows))
+
+
+def test_a_replica_follows_the_timeout_of_unacknowledged_data(pair: Pair) -> None:
+    owner, standby = pair
+    for original_s, replica_s in ((300, DAY_S), (280, 280), (DAY_S, DAY_S)):
+        owner.packet(FLOW._replace(timeout_s=original_s), event=False)
+        owner.scan(standby)
+        assert standby.timeout_s() == about(replica_s)
+
+
+def test_a_scan_sends_only_what_packets_have_changed(pair: Pair) -> None:
+    owner, standby = pair
+    stream = connection(timeout_s=50)
+    owner.packet(stream)
+    owner.send_events(standby)
+    assert owner.scan(standby) == standby.scan(owner) == []
+    owner.packet(stream._replace(timeout_s=120), event=False)
+    assert len(owner.scan(standby)) == 1
+    assert standby.timeout_s(stream) == about(120)
+    assert [age_s for age_s, _ in standby.scan(owner, full=True)] == [COPY, COPY]
+
+
+@pytest.mark.parametrize("age_s", [COPY, 0, 500])
+def test_a_peer_never_resurrects_a_flow_on_its_owner(pair: Pair, age_s: int) -> None:
+    owner, standby = pair
+    owner.outside.delete([FLOW])
+    owner.replicator.on_events(owner.table.events())  # the deletion does not reach the standby
+    owner.replicator.install([(age_s, FLOW)])
+    standby.scan(owner, full=True)
+    assert (owner.timeout_s(), standby.timeout_s()) == (None, None)
+
+
+@pytest.mark.parametrize("move_known_to", ["former owner", "new owner", "nobody"])
+def test_a_flush_on_the_former_owner_spares_the_flows_that_moved(pair: Pair, move_known_to: str) -> None:
+    former, new = pair
+    if move_known_to == "former owner":
+        former.replicator.configure(STANDBY)
+    elif move_known_to == "new owner":
+        new.replicator.configure(OWNER)
+    else:
+        new.packet(FLOW._replace(timeout_s=300), event=False)
+    former.outside.delete([FLOW])
+    former.send_events(new)
+    assert new.timeout_s()
+
+
+def test_an_idle_flow_that_moved_reaches_a_rebooted_gateway(pair: Pair) -> None:
+    former, new = pair
+    former.replicator.configure(STANDBY)
+    new.replicator.configure(OWNER)
+    former.table.delete([FLOW])
+    new.scan(former, full=True)
+    assert former.timeout_s() == about(DAY_S)
+
+
+def test_a_dump_does_not_undo_a_later_event(pair: Pair) -> None:
+    owner, standby = pair
+    owner.replicator.begin_scan(full=True)
+    owner.outside.delete([FLOW])
+    owner.send_events(standby)
+    assert (owner.finish_scan(standby), standby.timeout_s()) == ([], None)
+
+
+def test_received_entries_are_filtered_and_capped(pair: Pair) -> None:
+    _, standby = pair
+    foreign, untranslated = connection("10.1.0.3"), connection()._replace(answered=socket.inet_aton("10.0.0.2"))
+    standby.replicator.install([(NEWS, foreign), (NEWS, untranslated), (50, FLOW._replace(timeout_s=5 * DAY_S))])
+    assert not any(standby.table.get([foreign, untranslated]))
+    assert standby.timeout_s() == about(DAY_S)
+
+
+def test_flows_are_counted_by_tenant_and_ports_by_service(pair: Pair) -> None:
+    owner, standby = pair
+    for one in (*(connection("10.0.0.3", port) for port in (1, 2, 3)), connection("10.1.0.3")):
+        owner.packet(one)
+    owner.scan(standby)
+    assert owner.status.tenants == {"10.0.0.2": 1, "10.0.0.3": 3}
+    assert (owner.status.ports, owner.status.busiest) == (3, "192.0.2.200 towards 198.51.100.10 port 9000 (UDP)")

@@ -1,0 +1,284 @@
+"""Conntrack sync between real processes and kernels: failover, faults, authentication and the rolling upgrade."""
+
+import os
+import signal
+import socket
+import ssl
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+from bgplb_lab import control
+
+from dataplane.conntrack import wire
+from dataplane.conntrack.channel import FRAME
+from dataplane.conntrack.control import GROUP, STATUS, WANTED
+from dataplane.conntrack.control import PORT as SYNC_PORT
+from dataplane.conntrack.identity import TlsIdentity
+from dataplane.conntrack.session import Frame
+from dataplane.conntrack.table import Table
+from dataplane.conntrack.wire import NEWS, pack
+from dataplane.host.namespace import entered
+from dataplane.wireguard.keys import PrivateKey
+from tests.compat import releases
+from tests.contract.kernel.conftest import eventually, inside, ip
+from tests.contract.kernel.sync_gateways import PORT, PUBLIC, Gateways, two_gateways
+from tests.dataplane.test_conntrack import connection
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def gateways(make_namespace: Callable[[], str], tmp_path: Path) -> Iterator[Gateways]:
+    yield from two_gateways(make_namespace, tmp_path)
+
+
+def drop(*hooks: str) -> str:
+    """An nft table that drops sync traffic."""
+    rules = f"tcp dport {SYNC_PORT} drop; tcp sport {SYNC_PORT} drop;"
+    chains = (f"chain {hook} {{ type filter hook {hook} priority 0; {rules} }}\n" for hook in hooks)
+    return f"table inet cut {{\n{''.join(chains)}}}"
+
+
+async def test_connections_survive_moves_although_ports_are_reused(gateways: Gateways) -> None:
+    one, other = gateways.names
+    for serving in (other, one, other, one):
+        found = await gateways.working(100, lambda serving=serving: gateways.serve(serving))  # type: ignore[misc]
+        assert (found["connections"], found["reset"], found["hung"]) == (200, 0, 0), found
+
+
+async def test_the_edge_mark_is_replicated(gateways: Gateways) -> None:
+    """Else the first answer after a move leaves by the gateway's own provider, and the client resets the connection."""
+    one, other = gateways.names
+    marks = "table inet m {{\n chain in {{\n type filter hook prerouting priority mangle;\n ct mark set {}\n }}\n}}"
+    assert inside(one, "nft", marks.format("0x02000005")).returncode == 0
+
+    def marked(edge: int) -> bool:
+        listed = inside(other, "conntrack", "-L", "-p", "tcp", "--orig-port-dst", str(PORT)).stdout.splitlines()
+        return len(listed) == 10 and all(f"mark={edge << 24} " in line for line in listed)
+
+    def change_edges() -> None:
+        control.wait_for("the edge is known", lambda: marked(2) or None, 10.0)
+        assert inside(one, "nft", "delete table inet m").returncode == 0
+        assert inside(one, "nft", marks.format("0x03000005")).returncode == 0
+        control.wait_for("the new edge is known", lambda: marked(3) or None, 10.0)
+
+    found = await gateways.working(5, change_edges)
+    assert (found["reset"], found["hung"]) == (0, 0)
+
+
+async def test_without_sync_connections_break(gateways: Gateways) -> None:
+    """Else the test above would show nothing."""
+    _, other = gateways.names
+    (gateways.folders[other] / WANTED).unlink()
+    await eventually(lambda: not (gateways.folders[other] / STATUS).exists(), "it ended")
+    found = await gateways.working(10, lambda: gateways.serve(other), known=False)
+    assert found["reset"] + found["hung"] == 20
+
+
+async def test_a_blocked_peer_is_reported_and_catches_up(gateways: Gateways) -> None:
+    _, other = gateways.names
+    assert inside(other, "nft", drop("input")).returncode == 0
+    await gateways.working(50, lambda: None, known=False)
+    for name in gateways.names:
+        gateways.wait_for_peer(name, state="silent")
+        assert not gateways.status(name)["whole"]
+    assert not gateways.known()
+    assert inside(other, "nft", "delete table inet cut").returncode == 0
+    gateways.knows_all(other)
+    await eventually(gateways.known, "both tables are equal")
+
+
+async def test_a_rebooted_gateway_gets_the_whole_table(gateways: Gateways) -> None:
+    one, other = gateways.names
+
+    def kill() -> None:
+        gateways.power_off(other)
+        gateways.start(other)
+        gateways.knows_all(other)
+        gateways.serve(other)
+
+    found = await gateways.working(50, kill)
+    assert (found["reset"], found["hung"]) == (0, 0)
+    assert gateways.status(one)["refused"] == {}
+
+
+async def test_a_stalled_process_catches_up(gateways: Gateways) -> None:
+    one, _ = gateways.names
+    process = gateways.process(one)
+    os.kill(process, signal.SIGSTOP)
+    try:
+        await gateways.working(100, lambda: None, known=False)
+    finally:
+        os.kill(process, signal.SIGCONT)
+    await eventually(gateways.known, "both tables are equal")
+
+
+@pytest.mark.parametrize("how", ["cut off", "frozen"])
+async def test_a_gateway_that_returns_with_an_old_table_breaks_nothing(gateways: Gateways, how: str) -> None:
+    """Clients have used their ports again meanwhile, by the other gateway: it alone knows how they are translated."""
+    one, other = gateways.names
+    process = gateways.process(one)
+    await gateways.working(20, lambda: None)
+
+    def leave() -> None:
+        if how == "frozen":
+            os.kill(process, signal.SIGSTOP)
+        else:
+            assert inside(one, "nft", drop("input", "output")).returncode == 0
+        gateways.serve(other)
+
+    def come_back() -> None:
+        time.sleep(4)
+        gateways.wait_for_peer(other, state="silent")
+        if how == "frozen":
+            os.kill(process, signal.SIGCONT)
+        else:
+            assert inside(one, "nft", "delete table inet cut").returncode == 0
+        gateways.knows_all(other)
+
+    await gateways.working(20, leave)
+    found = await gateways.working(20, come_back, known=False)
+    assert (found["reset"], found["hung"]) == (0, 0)
+    await eventually(gateways.known, "both tables are equal")
+
+
+async def test_deleted_replicas_return_and_deleted_originals_do_not(gateways: Gateways) -> None:
+    one, other = gateways.names
+    gateways.configure(one, active=(PUBLIC,))
+    with entered(one), closing(Table()) as table:
+        table.put([(NEWS, connection(protocol=wire.TCP, timeout_s=432_000))], bool)
+    gateways.knows_all(other)
+    await eventually(gateways.known, "the entry is replicated")
+    assert inside(other, "conntrack", "-F").returncode == 0
+    await eventually(gateways.known, "the replica is restored")
+    assert inside(one, "conntrack", "-F").returncode == 0
+    await eventually(lambda: not gateways.table(other), "the replica is deleted")
+    assert not gateways.table(one)
+
+
+RECORD = pack(NEWS, connection(), 0)
+ENTRY = FRAME.pack(Frame.ENTRIES, len(RECORD)) + RECORD
+LEGACY_ENTRY = b"bgpc\1\0" + bytes(14) + RECORD
+
+
+def connect(gateways: Gateways, source: str = "10.10.0.1") -> socket.socket:
+    """A TCP connection from the first gateway's namespace to the second one's sync port."""
+    with entered(gateways.names[0]):
+        return socket.create_connection(("10.10.0.2", SYNC_PORT), 30, (source, 0))
+
+
+def send_over_tls(link: socket.socket, context: ssl.SSLContext, data: bytes) -> bytes:
+    """Returns all bytes that went over the wire."""
+    incoming, outgoing, sent = ssl.MemoryBIO(), ssl.MemoryBIO(), b""
+    tls = context.wrap_bio(incoming, outgoing)
+    while True:
+        with suppress(ssl.SSLWantReadError):
+            data = data[tls.write(data) :]
+        link.sendall(chunk := outgoing.read())
+        sent += chunk
+        if not data:
+            return sent
+        if not incoming.write(link.recv(4096)):
+            raise ConnectionError
+
+
+def wait_for_close(link: socket.socket) -> None:
+    with suppress(ConnectionError):
+        while link.recv(4096):
+            pass
+
+
+def multicast(gateways: Gateways, source: str, *datagrams: bytes) -> None:
+    with entered(gateways.names[0]), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as lan:
+        lan.bind((source, 0))
+        for data in datagrams:
+            lan.sendto(data, (GROUP, SYNC_PORT))
+
+
+async def test_unauthenticated_or_replayed_traffic_installs_nothing(gateways: Gateways) -> None:
+    one, other = gateways.names
+    gateways.power_off(one)
+    ip("-n", one, "address", "add", "10.10.0.9/24", "dev", "lan0")
+    server = gateways.identity(other).certificate
+    genuine = gateways.identity(one).context(server, server=False)
+    with connect(gateways) as link:
+        recorded = send_over_tls(link, genuine, ENTRY)
+        await eventually(lambda: gateways.table(other), "with the peer's key, this entry is installed")
+    assert socket.inet_aton(PUBLIC) + bytes(12) not in recorded
+    assert inside(other, "conntrack", "-F").returncode == 0
+
+    multicast(gateways, "10.10.0.1", LEGACY_ENTRY)
+    for data in (recorded, ENTRY, LEGACY_ENTRY):
+        with connect(gateways) as link:
+            link.sendall(data)
+            wait_for_close(link)
+    anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
+    wrong_key = TlsIdentity(PrivateKey.generate()).context(server, server=False)
+    for source, context in (("10.10.0.1", anonymous), ("10.10.0.1", wrong_key), ("10.10.0.9", genuine)):
+        with connect(gateways, source) as link, suppress(ConnectionError):
+            send_over_tls(link, context, ENTRY)
+            wait_for_close(link)
+    with connect(gateways) as link:
+        send_over_tls(link, genuine, ENTRY[: FRAME.size] + b"\xff" * len(RECORD))
+        wait_for_close(link)
+    await eventually(lambda: gateways.status(other)["strange"] >= 6, "every attempt is counted")
+    assert (gateways.table(other), gateways.status(other)["taken"]) == ({}, 1)
+    assert str(SYNC_PORT) not in inside(other, "ss", "-Huln").stdout
+
+
+@pytest.mark.system
+async def test_a_listener_with_another_key_gets_nothing(gateways: Gateways) -> None:
+    one, other = gateways.names
+    gateways.power_off(other)
+    (gateways.folders[other] / "key").unlink()
+    gateways.configure(other)
+    gateways.start(other)
+    await eventually(lambda: "certificate verify failed" in str(gateways.status(one)), "the new key is rejected")
+    gateways.configure(one)
+    gateways.wait_for_peer(one, state="ok")
+
+
+@pytest.mark.system
+async def test_the_legacy_transport_accepts_only_listed_peers(gateways: Gateways) -> None:
+    one, other = gateways.names
+    ip("-n", one, "address", "add", "10.10.0.9/24", "dev", "lan0")
+    gateways.configure(other, legacy_peer=True)
+    gateways.wait_for_peer(other, state="silent", encrypted=False)
+    malformed = (b"", b"bgpc", LEGACY_ENTRY[:-1], b"\xff" * 1400)
+    multicast(gateways, "10.10.0.9", LEGACY_ENTRY)
+    multicast(gateways, "10.10.0.1", *malformed, LEGACY_ENTRY[:20] + pack(NEWS, connection(port=1), 0))
+    await eventually(lambda: gateways.table(other), "the peer's entry is installed")
+    assert list(gateways.table(other)) == [connection(port=1).key]
+
+
+@pytest.mark.system
+@pytest.mark.timeout(240)
+async def test_connections_survive_a_rolling_upgrade_and_the_rollback(gateways: Gateways, tmp_path: Path) -> None:
+    """Each gateway comes back with an empty table, so every step depends on sync between the two versions."""
+    released = str(Path(releases.install("ab92f21", tmp_path / "released")).with_name("python"))
+    one, other = gateways.names
+
+    def reboot_and_take_over(name: str, peer: str, python: str) -> None:
+        gateways.power_off(name)
+        gateways.configure(peer, legacy_peer=python == released)
+        gateways.start(name, python)
+        control.wait_for("the table to arrive", lambda: gateways.known() or None, 30.0)
+        assert ("peers" in gateways.status(name)) == (python != released)
+        gateways.serve(name)
+
+    def there_and_back() -> None:
+        for python in (released, sys.executable):
+            reboot_and_take_over(other, one, python)
+            gateways.wait_for_peer(one if python == released else other, state="ok", encrypted=False)
+            reboot_and_take_over(one, other, python)
+
+    found = await gateways.working(50, there_and_back)
+    assert (found["connections"], found["reset"], found["hung"]) == (100, 0, 0), found
+    for name in gateways.names:
+        gateways.wait_for_peer(name, state="ok", encrypted=True)
+        assert str(SYNC_PORT) not in inside(name, "ss", "-Huln").stdout

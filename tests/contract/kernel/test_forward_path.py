@@ -1,0 +1,289 @@
+"""The path checks on the real kernel. Each verdict is compared with what a client gets, and printed fixes are run."""
+
+import asyncio
+import shutil
+import socket
+import struct
+from dataclasses import replace
+
+import pytest
+
+from dataplane.host.namespace import entered
+from fsm.records.forwarding import Forward, PortMapping
+from orchestrator.agents.path.layout import Layout
+from orchestrator.agents.path.traffic import QUIET_ROUNDS
+from tests.contract.kernel.conftest import eventually, inside
+from tests.contract.kernel.forward_path import POOLS, SERVICES, forward_path
+
+pytestmark = pytest.mark.root
+both_hosts = pytest.mark.parametrize("host", ["edge", "gateway"])
+STATEFUL = "policy drop; ct state invalid drop; ct state established,related accept"
+PROBES = 'iifname "bgplb-p0" accept; oifname "bgplb-p0" accept'
+PING = "meta l4proto { icmp, ipv6-icmp } accept"
+VPN = """ip link add vpn0 type veth peer name vpn1; ip link set vpn0 up; ip link set vpn1 up
+    ip route add default dev vpn0 table 52; ip route add ::/0 dev vpn0 table 52
+    ip route add throw 10.0.0.0/8 table 52; ip route add throw fc00::/7 table 52
+"""
+BLOCKING = (
+    "policy drop",
+    "reject",
+    STATEFUL,
+    f"{STATEFUL}; {PING}; {PROBES}",
+    'ct state new counter log prefix "no accept " drop comment "accept"',
+    "policy drop; ct state vmap { established : accept, invalid : drop }",
+    "policy drop; ct state new accept",
+    'policy drop; iifname "docker0" accept; iif lo accept; limit rate 1/second log',
+    'iifname "bgplb-*" drop',
+    "meta l4proto { tcp, udp } reject with icmpx admin-prohibited",
+)
+PASSING = (
+    f"{STATEFUL}; tcp dport 443 accept",
+    f"{STATEFUL}; meta l4proto . th dport {{ tcp . 443, udp . 53 }} accept",
+    f"{STATEFUL}; tcp dport vmap {{ 22 : drop, 443 : accept }}",
+    f"{STATEFUL}; ip saddr 198.51.100.2 accept; ip6 saddr 2001:db8:100::/48 accept",
+    f"{STATEFUL}; jump {{ tcp dport 22 drop; accept; }}",
+    "policy drop; meta mark != 7 accept",
+    "ct state new tcp dport != 443 drop",
+    "ct state new tcp dport > 443 drop",
+    "ct state ! new,established drop",
+    "tcp flags syn,fin / syn,fin drop; meta l4proto udp drop",
+    "ip daddr & 0.0.0.255 == 0.0.0.255 drop; limit rate over 100000/second burst 9999 packets drop",
+)
+
+
+@pytest.fixture
+async def site(make_namespace):
+    async with forward_path(make_namespace) as made:
+        yield made
+
+
+async def repair(site, host, faults):
+    for fault in faults:
+        site.run(host, fault.fix)
+    assert await site.faults(host, rounds=1) == ()
+    await site.served()
+
+
+def summary(faults):
+    return [(fault.kind, fault.prefixes, fault.certain) for fault in faults]
+
+
+def everything(kind, certain):
+    return [(kind, ("0.0.0.0/0",), certain), (kind, ("::/0",), certain)]
+
+
+@both_hosts
+async def test_a_closed_forward_chain_is_named_without_traffic_and_the_fix_opens_it(site, host):
+    for rules in BLOCKING:
+        site.filter(host, rules)
+        assert await site.faults(host, rounds=1) == (), "a reload in progress is no fault"
+        faults = await site.faults(host, rounds=1)
+        assert summary(faults) == everything("dropped", True), rules
+        assert "of chain forward in table inet fw" in faults[0].detail
+        assert site.connect() == 0, rules
+        await repair(site, host, faults)
+        site.run(host, "nft delete table inet fw")
+
+
+@both_hosts
+async def test_scans_and_traceroutes_against_a_correct_firewall_raise_nothing(site, host):
+    def noise():
+        site.connect([*SERVICES, "192.0.2.20", "2001:db8:2::20"], range(20, 30))
+        site.connect(ttl=1 if host == "edge" else 2)
+
+    for rules in PASSING:
+        site.filter(host, rules)
+        site.run(host, "nft 'insert rule inet fw forward oifname bgplb-p0 accept'")
+        assert await site.faults(host, noise) == (), rules
+        await site.served()
+        site.run(host, "nft delete table inet fw")
+
+
+@both_hosts
+async def test_a_banned_client_or_invalid_packets_on_an_idle_pool_raise_nothing(site, host):
+    with entered(site.hosts["client"]):
+        raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
+    syn_without_checksum = struct.pack(">HHIIBBHHH", 40000, 443, 1, 0, 0x50, 0x02, 1000, 0, 0)
+    site.filter(host, "ct state invalid drop")
+    with raw:
+        assert await site.faults(host, lambda: raw.sendto(syn_without_checksum, (SERVICES[0], 0)), 6) == ()
+    site.filter(host, "ip saddr 198.51.100.2 drop")
+    assert site.connect(SERVICES[:1]) == 0
+    assert await site.faults(host, site.connect, 6) == ()
+
+
+async def test_a_closed_forward_chain_is_no_fault_for_services_on_the_gateway(site):
+    site.run("gateway", "nft delete table inet service; ip route add local 192.0.2.10 dev lo")
+    site.listen("gateway", 443)
+    site.run("gateway", "ip route add default via 10.10.0.2")
+    site.filter("gateway", f"policy drop; {PROBES}")
+    await site.inspectors["gateway"].inspect(Layout("bgplb-", {}, {}))  # as on a new gateway
+    assert site.connect(SERVICES[:1]) == 1
+    assert await site.faults("gateway", site.connect) == ()
+
+
+async def test_service_checks_and_blocked_egress_are_not_counted(site):
+    site.filter("gateway", 'iifname "bgplb-p0" ct state new drop')
+    assert await site.faults("gateway", lambda: site.connect(host="probe")) == ()
+    site.run("gateway", "ip route add default via 10.77.0.1")
+    site.filter("edge", 'iifname "bgplb-*" ct state new drop')
+    assert await site.faults("edge", lambda: site.connect(["198.51.100.2"], host="pod")) == ()
+
+
+@both_hosts
+@pytest.mark.parametrize("match", ["tcp dport 443", "tcp sport 443"])
+async def test_counters_find_a_rule_that_blocks_the_service_and_forget_it_when_idle(site, host, match):
+    site.filter(host, f"{PROBES}; {match} drop")
+    assert await site.faults(host) == ()
+    faults = await site.faults(host, site.connect)
+    assert summary(faults) == everything("lost", False)
+    assert f"({match} drop) of chain forward" in faults[0].detail
+    site.run(host, "nft delete table inet fw")
+    assert await site.faults(host, rounds=QUIET_ROUNDS + 1) == ()
+
+
+async def test_counters_find_iptables_legacy_also_after_a_flush(site):
+    if not shutil.which("iptables-legacy") or inside(site.hosts["edge"], "iptables-legacy", "-S").returncode:
+        pytest.skip("needs iptables-legacy")
+    site.run("edge", "nft flush ruleset")
+    assert await site.faults("edge", site.connect) == ()
+    site.run("edge", "iptables-legacy -P FORWARD DROP")
+    (fault,) = await site.faults("edge", site.connect)
+    assert "iptables-legacy" in fault.detail
+    site.run("edge", fault.fix)
+    assert await site.faults("edge", site.connect, 1) == ()
+
+
+async def test_one_blocked_prefix_among_a_thousand_is_named_alone(site):
+    many = {f"2001:db8:2::{n:x}:0/112": "bgplb-g0" for n in range(1000)}
+    site.layouts["edge"] = replace(site.layouts["edge"], prefixes=many)
+    site.filter("edge", "ip6 daddr 2001:db8:2::7:0/112 drop", "prerouting")
+    faults = await site.faults("edge")
+    assert summary(faults) == [("dropped", ("2001:db8:2::7:0/112",), True)]
+    await repair(site, "edge", faults)
+
+
+async def test_a_blocked_standby_tunnel_is_a_warning(site):
+    site.layouts["edge"] = replace(site.layouts["edge"], tunnels={"bgplb-g0": 0, "bgplb-g1": 0})
+    site.filter("edge", f'{STATEFUL}; oifname "bgplb-g0" accept')
+    faults = await site.faults("edge", site.connect)
+    assert summary(faults) == everything("dropped", False)
+    assert "through bgplb-g1" in faults[0].detail
+
+
+async def test_a_chain_that_admits_only_private_sources_is_a_warning_until_one_is_served(site):
+    site.filter("edge", f"{STATEFUL}; meta nfproto ipv6 accept; ip saddr 10.8.0.0/24 accept")
+    assert summary(await site.faults("edge")) == everything("dropped", False)[:1]
+    site.run("client", "ip addr add 10.8.0.2/32 dev lo; ip route change default via 203.0.113.2 src 10.8.0.2")
+    assert await site.faults("edge", site.connect) == ()
+
+
+async def test_a_pool_without_an_owner_is_no_path_fault(site):
+    site.run("edge", f"ip route del {POOLS[0]}; ip route del {POOLS[1]}")
+    assert await site.faults("edge", site.connect, 1) == ()
+    site.layouts["edge"] = replace(site.layouts["edge"], prefixes=dict.fromkeys(POOLS, ""))
+    assert await site.faults("edge", site.connect) == ()
+
+
+@both_hosts
+async def test_a_vpn_rule_is_named_and_the_fixes_bypass_it(site, host):
+    site.run(host, VPN + "for v in 4 6; do ip -$v rule add priority 5270 lookup 52; done")
+    assert site.connect() == 0
+    faults = await site.faults(host)
+    assert summary(faults) == everything("misrouted", True)
+    assert all("leave by vpn0 (table 52, ip rule 5270)" in fault.detail for fault in faults)
+    if host == "edge":  # requests first, then replies
+        site.run(host, "\n".join(fault.fix for fault in faults))
+        faults = await site.faults(host, site.connect)
+        assert summary(faults) == everything("misrouted", False)
+    await repair(site, host, faults)
+
+
+async def test_replies_that_a_foreign_mark_diverts_are_found_by_counters(site):
+    site.run("gateway", VPN + "for v in 4 6; do ip -$v rule add priority 100 fwmark 7 lookup 52; done")
+    site.filter("gateway", 'iifname "lan0" meta mark set 7', "prerouting")
+    faults = await site.faults("gateway", site.connect)
+    assert summary(faults) == everything("misrouted", False)
+    assert "leave by vpn0" in faults[0].detail
+
+
+async def test_a_strict_reverse_path_filter_with_src_valid_mark(site):
+    for setting in ("all.rp_filter=1", "all.src_valid_mark=1", "lan0.rp_filter=2"):
+        site.run("gateway", f"sysctl net.ipv4.conf.{setting}")
+    (fault,) = await site.faults("gateway")
+    assert "rp_filter" in fault.detail
+    site.run("gateway", fault.fix)
+    assert await site.faults("gateway") == ()
+
+
+async def test_firewallds_reverse_path_rule_blocks_a_gateway_but_not_an_edge(site):
+    rules = f"{PING}; meta nfproto ipv6 fib saddr . mark . iif oif missing drop"
+    for host in site.layouts:
+        site.filter(host, rules, "prerouting")
+    faults = await site.faults("gateway")
+    assert (summary(faults), site.connect()) == ([("dropped", ("::/0",), True)], 1)
+    await repair(site, "gateway", faults)
+    assert await site.faults("edge") == ()
+
+
+async def test_disabled_ipv6_is_not_blamed_on_a_route(site):
+    site.run("gateway", "sysctl net.ipv6.conf.all.disable_ipv6=1")
+    assert await site.faults("gateway") == ()
+
+
+async def test_a_lost_default_route(site):
+    site.run("edge", "ip route del default; ip route del ::/0")
+    assert summary(await site.faults("edge", site.connect)) == everything("uplink", True)
+    site.run("edge", "ip route add default via 203.0.113.1; ip route add ::/0 via 2001:db8:113::1")
+    await repair(site, "edge", ())
+
+
+async def test_a_lost_carrier(site):
+    site.run("client", "ip link set eth0 down")
+    assert summary(await site.faults("edge")) == everything("uplink", True)
+
+
+async def test_a_dead_router_is_found_and_forgotten_without_traffic(site):
+    site.run("client", "ip addr del 203.0.113.1/24 dev eth0")
+    site.run("edge", "ip -4 neigh flush dev eth0")
+    (fault,) = await site.faults("edge")
+    assert "203.0.113.1 does not answer ARP" in fault.detail
+    site.run("client", "ip addr add 203.0.113.1/24 dev eth0")
+    async with asyncio.timeout(30):
+        while await site.faults("edge", rounds=1):
+            await asyncio.sleep(0.1)
+
+
+async def test_the_edges_own_address_in_a_pool(site):
+    prefixes = dict.fromkeys([*POOLS, "203.0.113.2/32"], "bgplb-g0")
+    site.layouts["edge"] = replace(site.layouts["edge"], prefixes=prefixes)
+    site.run("edge", "ip addr add 2001:db8:2::1/128 dev lo")
+    found = summary(await site.faults("edge"))
+    assert found == [("own-address", ("203.0.113.2/32",), True), ("own-address", ("::/0",), False)]
+
+
+@pytest.mark.parametrize(("prefix", "via"), [("203.0.113.9/32", "10.77.0.2"), ("2001:db8:113::9/128", "fd77::2")])
+async def test_an_on_link_address_needs_a_proxy_entry(site, prefix, via):
+    address, ip = prefix.partition("/")[0], "ip6" if ":" in prefix else "ip"
+    site.layouts["edge"] = replace(site.layouts["edge"], prefixes={prefix: "bgplb-g0"})
+    site.run("edge", f"ip route add {prefix} via {via}")
+    pod = "fd10::2" if ":" in prefix else "10.10.0.2"
+    site.run("gateway", f"nft add rule inet service c {ip} daddr {address} dnat {ip} to {pod}")
+    (fault,) = await site.faults("edge")
+    assert (fault.kind, site.connect([address])) == ("on-link", 0)
+    await repair(site, "edge", [fault])
+    await eventually(lambda: site.connect([address]), "the on-link address is served")
+
+
+@pytest.mark.parametrize("host", ["edge", "gateway"])
+async def test_an_exposed_port_for_private_sources_only_is_reported_while_others_work(make_namespace, host):
+    async with forward_path(make_namespace) as site:
+        mapping, forward = (
+            PortMapping("", "udp", 53, 53, SERVICES[0]),
+            Forward(SERVICES[0], "udp", 53, 53, "10.1.1.1", 53),
+        )
+        site.layouts[host] = replace(site.layouts[host], mappings=(mapping,), forwards=(forward,))
+        chain = "type filter hook forward priority 0; ip saddr 192.168.1.0/24 accept; udp dport 53 drop;"
+        site.run(host, f"nft 'table inet wall {{ chain c {{ {chain} }}; }}'")
+        (fault,) = await site.faults(host, site.connect)
+        assert "53/udp" in fault.detail and not fault.certain

@@ -1,0 +1,233 @@
+"""Session addresses on a real kernel: owner notices, fencing on the LAN, and the audit of flows."""
+
+import asyncio
+import socket
+import struct
+import sys
+from contextlib import ExitStack, closing
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from dataplane import neighbours
+from dataplane.conntrack import query, wire
+from dataplane.conntrack.control import WANTED, Sharing
+from dataplane.host.namespace import entered
+from dataplane.host.sysctl import Sysctls
+from dataplane.nft.sessions import Kept
+from dataplane.owner_notices import PORT, Channel, Notice, pool_id
+from dataplane.rtnetlink.netlink import Netlink
+from fsm.records import AgentBase, NodePool, Tunnel
+from orchestrator.agents.node import session_addresses
+from orchestrator.agents.node.session_audit import SessionAudit
+from orchestrator.agents.node.state import NodeState
+from orchestrator.agents.problems import Problems
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.daemon.clock import BootClock
+from orchestrator.daemon.sharing import SessionSync
+from tests.contract.kernel.conftest import eventually, inside, ip
+
+pytestmark = pytest.mark.root
+
+ADDRESSES = ("10.10.0.200", "fd10::200")
+TUNNEL, EDGE, GATEWAY = "bgplb-e0", "10.77.0.0", "10.77.0.1"
+WEB, MARK = pool_id("web"), 0x01000000
+POOLS = (Kept("192.0.2.0/26", ADDRESSES[0]),)
+
+
+@pytest.fixture
+def hosts(make_namespace):
+    """The test runs in the gateway's namespace. The other one is both its edge and its LAN neighbour."""
+    here, there = make_namespace(), make_namespace()
+    for device, *ends in (("lan0", "10.10.0.11/24", "10.10.0.12/24"), (TUNNEL, f"{GATEWAY}/31", f"{EDGE}/31")):
+        ip("link", "add", device, "netns", here, "type", "veth", "peer", "name", device, "netns", there)
+        for namespace, address in zip((here, there), ends, strict=True):
+            ip("-n", namespace, "address", "add", address, "dev", device)
+            ip("-n", namespace, "link", "set", device, "up")
+    ip("-n", here, "address", "add", "fd10::11/64", "dev", "lan0", "nodad")
+    with entered(here):
+        yield here, there
+
+
+@pytest.fixture
+async def gateway(hosts):
+    """The controller, started from disk without etcd, once the edge has made it the owner."""
+    pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, 5, session_addresses=ADDRESSES)
+    base = AgentBase((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),))
+    config = NodeAgentConfig.model_validate(
+        {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "lan": {"address": "10.10.0.11"}}
+    )
+    kernel, log = SimpleNamespace(netlink=Netlink(hosts[0])), lambda *_, **__: None
+    shell = SimpleNamespace(kernel=kernel, clock=BootClock(), problems=Problems(log), log=log, wake=asyncio.Event())
+    view = SimpleNamespace(state=NodeState(base, {"web": pool}), isolated=lambda: False)
+    view.controller = session_addresses.SessionAddresses(shell, config, view, lambda: None)
+    await view.controller.begin()
+    running = asyncio.create_task(view.controller.run())
+    with closing(Channel(TUNNEL, EDGE, GATEWAY)) as edge:
+
+        def notify(epoch, owner):
+            with entered(hosts[1]):
+                edge.send([Notice(pool_id(f"other-{n}"), 1, True) for n in range(100)] + [Notice(WEB, epoch, owner)])
+
+        view.notify = notify
+        await eventually(lambda: notify(5, True) or held() == ADDRESSES, "the addresses")
+        yield view
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    await view.controller.close()
+    await kernel.netlink.close()
+    assert shell.problems.told() == ()
+
+
+def announce(hosts, *addresses):
+    with entered(hosts[1]):
+        for address in addresses:
+            neighbours.tell("lan0", address)
+
+
+def held():
+    listing = ip("address", "show", "dev", "lan0")
+    return tuple(address for address in ADDRESSES if address in listing)
+
+
+async def test_the_addresses_follow_the_edge_and_are_never_the_hosts_own_source(gateway):
+    assert "src fd10::11" in ip("route", "get", "fd10::201")
+    gateway.notify(6, False)
+    await eventually(lambda: not held(), "the release", 5)
+
+
+async def test_an_owner_without_an_edge_lets_go(gateway):
+    gateway.isolated = lambda: True
+    await eventually(lambda: not held(), "the release", 7)
+
+
+@pytest.mark.parametrize("address", ADDRESSES)
+async def test_an_owner_yields_to_another_hosts_announcement(hosts, gateway, address):
+    await eventually(lambda: announce(hosts, address) or not held(), "the release", 7)
+
+
+@pytest.mark.parametrize("address", ADDRESSES)
+async def test_a_host_that_keeps_announcing_the_address_is_reported(hosts, gateway, monkeypatch, address):
+    def conflicts():
+        return [fault.detail for fault in gateway.controller.faults() if fault.kind == "session-address-conflict"]
+
+    def contest():
+        gateway.notify(5, True)
+        announce(hosts, address)
+
+    monkeypatch.setattr(session_addresses, "CONFLICT_AFTER_S", 0.1)
+    await eventually(lambda: contest() or conflicts(), "the warning")
+    mac = ip("-n", hosts[1], "-br", "link", "show", "lan0").split()[2]
+    assert conflicts() == [f"session address {address} is also in use by {mac}"]
+    monkeypatch.setattr(session_addresses, "LENT_S", 1)
+    await eventually(lambda: gateway.notify(5, True) or (not conflicts() and held() == ADDRESSES), "its end")
+
+
+async def test_the_sync_process_releases_session_addresses_only_for_a_hung_agent(hosts, tmp_path):
+    def heartbeat(offset_s):
+        SessionSync(tmp_path, SimpleNamespace(now=lambda: BootClock().now() + offset_s), "1").heartbeat()
+
+    foreign, sync = "10.10.0.201", SessionSync(tmp_path, BootClock(), "1")
+    for address in (*ADDRESSES, foreign):
+        ip("address", "add", address, "dev", "lan0", "nodad")
+    (tmp_path / WANTED).write_bytes(msgspec.json.encode(Sharing("lan0", "10.10.0.11", session_addresses=ADDRESSES)))
+    inside(hosts[0], sys.executable, "-I", "-m", "orchestrator.daemon.sharing", str(tmp_path)).check_returncode()
+    try:
+        heartbeat(-1)
+        await eventually(lambda: announce(hosts, foreign, ADDRESSES[0]) or held() == ADDRESSES[1:], "the IPv4 release")
+        heartbeat(600)  # stays fresh on any machine
+        announce(hosts, ADDRESSES[1])
+        await asyncio.sleep(0.2)
+        assert held() == ADDRESSES[1:]
+        heartbeat(-1)
+        await eventually(lambda: announce(hosts, ADDRESSES[1]) or not held(), "the IPv6 release")
+        assert foreign in ip("address")
+    finally:
+        await sync.ensure(None)
+    assert not list(tmp_path.iterdir())
+
+
+async def test_a_node_with_strict_rp_filter_behind_an_overlay_answers_arp(hosts, gateway):
+    """Otherwise no source reaches it, so probing its backends cannot show that the session address is the cause."""
+    ip("link", "add", "vx0", "type", "veth", "peer", "name", "vx0", "netns", hosts[1])
+    for number, namespace in enumerate(hosts, 11):
+        ip("-n", namespace, "address", "add", f"10.245.0.{number}/24", "dev", "vx0")
+        ip("-n", namespace, "link", "set", "vx0", "up")
+    Sysctls(hosts[1]).write("net.ipv4.conf.all.rp_filter", "1")
+    for name, value in gateway.controller.wanted().kernel.sysctls.items():
+        Sysctls(hosts[0]).write(name, value)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as flow:
+        flow.bind((ADDRESSES[0], 0))
+        flow.sendto(b"?", ("10.245.0.12", 9))
+        await eventually(lambda: "lladdr" in ip("neighbour", "show", "10.245.0.12"), "the ARP reply", 5)
+
+
+async def test_missing_notices_are_reported(gateway, monkeypatch):
+    monkeypatch.setattr(session_addresses, "NOTICES_MISSING_S", 0.3)
+    await eventually(lambda: [f.kind for f in gateway.controller.faults()] == ["owner-notices-missing"], "the warning")
+    await eventually(lambda: gateway.notify(5, True) or not gateway.controller.faults(), "its end")
+
+
+async def test_forwarded_and_malformed_notices_are_ignored(hosts):
+    received = []
+    with ExitStack() as stack:
+        stack.enter_context(closing(Channel(TUNNEL, GATEWAY, EDGE, received.append))).send()
+        with entered(hosts[1]):
+            edge = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        edge.bind((EDGE, PORT))
+        cases = (254, b"bgo1", b""), (255, b"bgo2", b""), (255, b"bgo1", b"x"), (255, b"bgo1", b"")
+        for epoch, (ttl, magic, extra) in enumerate(cases):
+            edge.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, ttl)
+            edge.sendto(magic + struct.pack("!8sQ?", WEB, epoch, True) + extra, (GATEWAY, PORT))
+        await eventually(lambda: received, "the valid notice")
+    assert received == [Notice(WEB, 3, True)]
+
+
+def track(protocol, backend, source, target="192.0.2.10", idle_s=0):
+    """Add the conntrack entry of a client's flow that reaches `backend` from `source`."""
+    client_port = 1024 + len(list(query.entries(wire.ASSURED, wire.ASSURED)))
+    ends = ("198.51.100.10", client_port), (target, 80), (backend, 80), (source, client_port)
+    packed = [part for address, port in ends for part in (socket.inet_aton(address), port.to_bytes(2))]
+    state = wire.ESTABLISHED if protocol == wire.TCP else 0
+    entry = wire.Connection(protocol, *packed, state, wire.ASSURED | wire.SEEN_REPLY, 432_000 - idle_s, MARK)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12) as link:
+        link.send(wire.creating(entry))
+        assert next(wire.parse(link.recv(4096)))[2] == 0
+
+
+@pytest.fixture
+async def audit(hosts):
+    netlink = Netlink(hosts[0])
+    yield SessionAudit(netlink, BootClock(), 0xFF000000, hosts[0])
+    await netlink.close()
+
+
+async def test_the_owner_reports_live_connections_that_bypass_the_session_address(audit):
+    owned = {ADDRESSES[0]: BootClock().now() - 60}
+    track(wire.TCP, "10.10.0.12", ADDRESSES[0])
+    track(wire.TCP, "10.10.0.12", "10.10.0.11", "192.0.2.11", idle_s=100)  # before the takeover
+    track(wire.TCP, "10.10.0.12", "10.10.0.11", "192.0.2.99")  # another pool
+    track(wire.TCP, "192.0.2.12", "198.51.100.10", "192.0.2.12")  # a server on the pool address
+    await audit.survey(POOLS, owned)
+    (fault,) = audit.faults(owned)
+    assert "connections to 192.0.2.12 will not survive" in fault.detail
+
+
+async def test_a_standby_reports_a_backend_without_route_and_frees_its_udp_flows_after_the_move(audit):
+    for backend in ("10.10.0.12", "172.17.0.2"):
+        track(wire.UDP, backend, ADDRESSES[0])
+    await audit.survey(POOLS, {})
+    (fault,) = audit.faults({})
+    assert "backend 172.17.0.2 will not survive a move to this gateway" in fault.detail
+    await audit.survey(POOLS, {ADDRESSES[0]: BootClock().now()})
+    assert [socket.inet_ntoa(entry.answering) for entry in query.entries(wire.ASSURED, wire.ASSURED)] == ["10.10.0.12"]
+
+
+async def test_the_flows_of_a_removed_address_are_deleted_and_no_others(audit):
+    sources = "10.10.0.11", "10.10.0.200", "10.10.0.201"
+    for source in sources:
+        track(wire.UDP, "10.10.0.12", source)
+    await audit.follow({"10.10.0.200", "10.10.0.201"})
+    await audit.follow({"10.10.0.200"})
+    assert {socket.inet_ntoa(each.answered) for each in query.entries(wire.ASSURED, wire.ASSURED)} == set(sources[:2])

@@ -1,0 +1,61 @@
+"""The source that a backend on the gateway sees, with and without the session address on the interface."""
+
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from dataplane.host.namespace import entered
+from dataplane.nft.sessions import Kept, SessionRules
+from dataplane.nft.table import Nft
+from tests.contract.kernel.conftest import eventually, inside, ip, need
+
+MARK = 0x01000000
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("family", "form", "bits"), [("ip", "10.0.{}.{}", 24), ("ip6", "fd10:{}::{}", 64)])
+@pytest.mark.parametrize("in_pod", [True, False], ids=["pod", "host network"])
+async def test_only_flows_from_an_edge_use_the_address_and_only_while_it_is_held(
+    make_namespace, family, form, bits, in_pod
+):
+    need("nft")
+    at, gateway, peers = form.format, make_namespace(), {}
+    router = "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1", "net.ipv6.conf.default.accept_dad=0"
+    inside(gateway, "sysctl", "-w", *router).check_returncode()
+    for net, device in enumerate(("edge0", "lan0", "cni0"), 1):
+        peers[device] = make_namespace()
+        ip("link", "add", device, "netns", gateway, "type", "veth", "peer", "name", device, "netns", peers[device])
+        for host, namespace in enumerate((gateway, peers[device]), 1):
+            ip("-n", namespace, "address", "add", f"{at(net, host)}/{bits}", "dev", device, "nodad")
+            ip("-n", namespace, "link", "set", device, "up")
+        ip("-n", peers[device], "route", "add", "default", "via", at(net, 1))
+    service, session, backend = at(9, 1), at(2, 200), at(3, 2) if in_pod else at(2, 1)
+    site = f"iifname edge0 ct mark set {MARK}; {family} daddr {service} dnat to {backend};"
+    table = f"table {family} site {{ chain c {{ type nat hook prerouting priority -100; {site} }}; }}"
+    inside(gateway, "nft", table).check_returncode()
+    await Nft(gateway).apply(SessionRules("lan0", (Kept(f"{at(9, 0)}/{bits}", session),), MARK, (at(2, 1),)).ruleset())
+
+    with ExitStack() as stack:
+
+        def udp(namespace):
+            with entered(namespace):
+                made = socket.socket(socket.AF_INET if family == "ip" else socket.AF_INET6, socket.SOCK_DGRAM)
+            made.settimeout(10)
+            return stack.enter_context(made)
+
+        def source_of(device):
+            client = udp(peers[device])
+            client.connect((service, 7))
+            client.send(bytes(3000))  # fragmented, so its checksum is really verified
+            data, source = server.recvfrom(4096)
+            server.sendto(data, source)
+            assert client.recv(4096) == data
+            return source[0]
+
+        server = udp(peers["cni0"] if in_pod else gateway)
+        server.bind((backend, 7))
+        assert source_of("edge0") == at(1, 2)
+        ip("-n", gateway, "address", "add", session, "dev", "lan0", "nodad")
+        await eventually(lambda: "local" in ip("-n", gateway, "route", "get", session), "the local route")
+        assert (source_of("edge0"), source_of("lan0")) == (session, at(2, 2))

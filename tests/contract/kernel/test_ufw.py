@@ -1,0 +1,78 @@
+"""The real ufw and iptables, confined to the test's namespaces: the printed rules let clients in."""
+
+import shlex
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from fsm.records.forwarding import Forward, PortMapping
+from orchestrator.agents.path.layout import Port
+from tests.contract.kernel.conftest import eventually
+from tests.contract.kernel.forward_path import SERVICES, forward_path
+from tests.pinned import unavailable
+
+pytestmark = pytest.mark.root
+DOCKER = """ip link add docker0 type bridge; iptables -P FORWARD DROP; iptables -N DOCKER; iptables -N DOCKER-USER
+    iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
+    iptables -A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+    iptables -A FORWARD -o docker0 -j DOCKER; iptables -A FORWARD -i docker0 ! -o docker0 -j ACCEPT
+    iptables -A DOCKER -d 172.17.0.2 ! -i docker0 -o docker0 -p tcp --dport 80 -m comment --comment web -j ACCEPT"""
+
+
+@pytest.fixture(autouse=True)
+def ufw():
+    if not shutil.which("ufw"):
+        unavailable("needs ufw")
+
+
+@pytest.mark.parametrize(
+    ("host", "peer", "tunnel", "address"),
+    [("edge", "gateway", "bgplb-g0", "10.77.0.1"), ("gateway", "edge", "bgplb-e0", "10.77.0.2")],
+)
+async def test_the_rules_printed_for_ufw_serve_clients(make_namespace, tmp_path, host, peer, tunnel, address):
+    settings = shutil.copytree("/etc/ufw", tmp_path / "ufw")
+    (settings / "sysctl.conf").write_text("")
+    async with forward_path(make_namespace) as site:
+
+        def confined(script):
+            mounts = f"mount --bind {settings} /etc/ufw; mount -t tmpfs none /run"
+            site.run(host, f"unshare --mount sh -ec {shlex.quote(f'{mounts}; {script}')}")
+
+        ports = Port("BGP", "tcp", 1179, tunnel, address), Port("WireGuard", "udp", 51820), Port("open", "udp", 6001)
+        site.layouts[host] = replace(site.layouts[host], ports=ports)
+        site.listen(host, 1179)
+        confined("ufw --force reset; ufw limit 22/tcp; ufw allow 6000:6010/udp; ufw --force enable")
+        assert site.connect() == site.connect([address], [1179], host=peer) == 0
+        faults = await site.faults(host)
+        assert [(fault.kind, fault.certain) for fault in faults] == 2 * [("closed", False)] + 2 * [("dropped", True)]
+        assert all(fault.fix.startswith("ufw ") for fault in faults)
+        confined("; ".join(dict.fromkeys(fault.fix for fault in faults)))
+        assert await site.faults(host, lambda: site.connect(ports=range(20, 30))) == ()
+        await site.served()
+        await eventually(lambda: site.connect([address], [1179], host=peer), "the BGP port is open")
+
+        confined("ufw route prepend deny to any port 7005 proto udp")
+        exposed = {
+            "edge": {"mappings": (PortMapping("", "udp", 7000, 7010, SERVICES[0]),)},
+            "gateway": {"forwards": (Forward(SERVICES[0], "udp", 1, 12, address, 6000),), "own": frozenset({address})},
+        }
+        site.layouts[host] = replace(site.layouts[host], **exposed[host])
+        (fault,) = await site.faults(host)
+        assert fault.certain and ("7005/udp" if host == "edge" else "6000-6011/udp") in fault.detail
+        if host == "gateway":
+            confined(fault.fix)
+            assert await site.faults(host) == ()
+
+
+@pytest.mark.parametrize("host", ["edge", "gateway"])
+async def test_the_rules_printed_for_dockers_chains_serve_clients(make_namespace, host):
+    async with forward_path(make_namespace) as site:
+        site.run(host, DOCKER)
+        assert site.connect(SERVICES[:1]) == 0
+        (fault,) = await site.faults(host)
+        assert (fault.prefixes, fault.certain) == (("0.0.0.0/0",), host == "edge")
+        assert "-I DOCKER-USER" in fault.fix
+        site.run(host, fault.fix)
+        assert await site.faults(host) == ()
+        await site.served()

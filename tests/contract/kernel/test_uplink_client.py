@@ -1,0 +1,45 @@
+"""The test client of `bgplb verify failover` is served exactly when a client on the uplink is."""
+
+import asyncio
+
+import pytest
+
+from dataplane.host.namespace import entered
+from dataplane.probe.uplink_client import uplink_client
+from tests.contract.kernel.forward_path import SERVICES, forward_path
+
+pytestmark = pytest.mark.root
+
+
+async def attempt(site, version):
+    """Connect once from a test client on the edge. Returns (connections made, interface of arrival)."""
+
+    def connect():
+        with entered(site.hosts["edge"]), uplink_client(version) as client:
+            site.hosts["test"] = client.namespace
+            return site.connect([SERVICES[version == 6]], host="test"), client.uplink
+
+    return await asyncio.to_thread(connect)
+
+
+@pytest.mark.parametrize("version", [4, 6])
+async def test_rules_for_the_uplink_apply(make_namespace, version):
+    async with forward_path(make_namespace) as site:
+        state = "ls /sys/class/net; ip route; ip -6 route; tc qdisc"
+        before = site.run("edge", state)
+        site.filter("edge", 'policy drop; ct state established accept; iifname "eth0" accept')
+        found = await attempt(site, version)
+        if not found[1] and "not" in site.run("edge", "tc action add mirred ingress redirect dev lo || echo not"):
+            pytest.skip("needs the tc action mirred")
+        assert found == (1, "eth0")
+        site.filter("edge", 'iifname "eth0" tcp dport 443 drop', "prerouting")
+        assert await attempt(site, version) == (0, "eth0")
+        assert site.run("edge", state) == before
+
+
+async def test_with_a_strict_reverse_path_filter_the_forward_chain_still_applies(make_namespace):
+    async with forward_path(make_namespace) as site:
+        site.run("edge", "sysctl -q net.ipv4.conf.all.rp_filter=1")
+        assert await attempt(site, 4) == (1, "")
+        site.filter("edge", "policy drop")
+        assert await attempt(site, 4) == (0, "")

@@ -1,0 +1,131 @@
+"""Writing in a folder of somebody else: whatever he puts there, nothing is written but the file that is meant."""
+
+import errno
+import os
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from dataplane.host import atomic_file
+from dataplane.host.sysctl import SysctlStore
+from orchestrator.agents.edge.journal import EdgeJournal
+from orchestrator.agents.edge.state import EdgeState
+from orchestrator.daemon.instance import Instance, InstanceError
+from orchestrator.daemon.process import BAD_INPUT, run
+from orchestrator.daemon.state_file import StateFileError, save
+
+OWN = "root's own\n"
+
+
+@pytest.fixture
+def victim(tmp_path: Path) -> Path:
+    made = tmp_path / "victim"
+    made.write_text(OWN)
+    made.chmod(0o600)
+    return made
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    made = tmp_path / "folder"
+    made.mkdir()
+    return made
+
+
+WRITERS: dict[str, Callable[[Path], object]] = {
+    "edge.json": lambda path: save(path, EdgeState("parking")),
+    "bird.conf": lambda path: atomic_file.write_for_bird(path, "router id 10.77.0.1;"),
+    "sysctls.json": lambda path: SysctlStore(path).remember({"net.ipv4.ip_forward": "0"}),
+}
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_nothing_is_written_through_a_link(folder: Path, victim: Path, name: str) -> None:
+    for draft in (f".{name}.new", f"{name}.new"):
+        (folder / draft).symlink_to(victim)
+    WRITERS[name](folder / name)
+    assert victim.read_text() == OWN
+    assert stat.S_IMODE(victim.stat().st_mode) == 0o600
+    assert (folder / name).read_text()
+
+
+def test_a_link_in_the_place_of_a_file_is_replaced(folder: Path, victim: Path) -> None:
+    (folder / "edge.json").symlink_to(victim)
+    atomic_file.write(folder / "edge.json", b"state")
+    assert (victim.read_text(), (folder / "edge.json").read_text()) == (OWN, "state")
+    assert not (folder / "edge.json").is_symlink()
+
+
+def test_no_journal_and_no_name_is_written_through_a_link(folder: Path, victim: Path) -> None:
+    journal = EdgeJournal(folder / "edge.json")
+    journal.load(EdgeState(""))
+    journal.save(EdgeState("parking"))
+    journal.log_path.unlink()
+    journal.log_path.symlink_to(victim)
+    with pytest.raises(StateFileError, match=r"edge\.journal"):
+        journal.save(EdgeState("parking", endpoints={"gw-a": "203.0.113.9:4242"}))
+    (folder / "instance").symlink_to(victim)
+    with pytest.raises(InstanceError, match="instance"):
+        Instance(folder, lambda: "id-1")
+    assert victim.read_text() == OWN
+
+
+def test_a_pipe_in_the_place_of_a_file_keeps_nobody_waiting(folder: Path) -> None:
+    os.mkfifo(folder / "edge.json")
+    with pytest.raises(StateFileError, match="move the file away"):
+        EdgeJournal(folder / "edge.json").load(EdgeState(""))
+
+
+def test_modes_are_those_asked_for_whatever_the_umask(folder: Path) -> None:
+    before = os.umask(0o077)
+    try:
+        atomic_file.write_for_bird(folder / "bird.conf", "")
+        atomic_file.write(folder / "edge.json", b"")
+    finally:
+        os.umask(before)
+    assert [stat.S_IMODE((folder / name).stat().st_mode) for name in ("bird.conf", "edge.json")] == [0o640, 0o600]
+
+
+def test_what_can_t_be_written_leaves_the_old_file_and_no_draft(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    atomic_file.write(folder / "edge.json", b"old")
+
+    def full(_descriptor: int, _data: bytes) -> int:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(os, "write", full)
+    with pytest.raises(OSError, match="No space"):
+        atomic_file.write(folder / "edge.json", b"new")
+    assert [path.name for path in folder.iterdir()] == ["edge.json"]
+    assert (folder / "edge.json").read_text() == "old"
+
+
+def test_an_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(*_args: object) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(OSError, match="Is a directory") as caught:
+        atomic_file.read(tmp_path)
+    assert caught.value.filename == str(tmp_path)
+    monkeypatch.setattr("os.write", full)
+    with pytest.raises(OSError, match="No space left") as caught:
+        atomic_file.write(tmp_path / "a", b"x")
+    assert caught.value.filename == str(tmp_path / "a")
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_daemon_that_ends_by_a_full_disk_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(*_args: object) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def main() -> int:
+        with monkeypatch.context() as patched:
+            patched.setattr("os.write", full)
+            atomic_file.write(tmp_path / "bird.conf", b"x")
+        return 0
+
+    with capture_logs() as said:
+        assert run(main()) == BAD_INPUT
+    assert f"{tmp_path}/bird.conf: can't be written: No space left on device" in said[0]["error"]

@@ -1,0 +1,73 @@
+"""When a tunnel's traffic excuses missing probe replies."""
+
+import socket
+
+import pytest
+
+from dataplane.host.traffic import Counters, Traffic
+from dataplane.probe.congestion import LONGEST_SILENCE_S, QUIET_S, Congestion
+from dataplane.probe.window import ProbeWindow
+
+INTERVAL, LAST_REPLY = 0.05, 5.0
+
+
+def excused_for(packets_per_s, size, until, queued=False):
+    """For how long after the last reply the silence is excused, if packets keep arriving `until` then."""
+    window = ProbeWindow(INTERVAL)
+    if queued:
+        window.delay.queued_at_s = LAST_REPLY
+    congestion = Congestion(INTERVAL, window)
+    for tick in range(2000):
+        now = tick * 0.005
+        packets = int(min(now, until) * packets_per_s)
+        counters = Traffic(packets * size, packets, 0, 0)
+        if tick % 10 == 0:
+            congestion.sample(counters, now)
+        if now > LAST_REPLY + 2 * INTERVAL and not congestion.excuses(counters, LAST_REPLY, now):
+            return now - LAST_REPLY
+    return float("inf")
+
+
+def test_a_power_cut_of_a_busy_gateway_is_detected_as_fast_as_ever():
+    assert excused_for(100_000, 1280, until=LAST_REPLY + 0.04) < 2 * INTERVAL + 0.011
+
+
+def test_bfd_alone_does_not_excuse_a_one_way_cut():
+    assert excused_for(20, 52, until=99) < 2 * INTERVAL + 0.011
+
+
+@pytest.mark.parametrize(("rate", "size", "queued"), [(100, 1280, False), (400, 52, False), (5, 52, True)])
+def test_traffic_excuses_silence_for_a_bounded_time(rate, size, queued):
+    assert excused_for(rate, size, 99, queued) == pytest.approx(LONGEST_SILENCE_S, abs=0.011)
+
+
+def test_a_congested_tunnel_is_dead_once_nothing_arrives():
+    assert excused_for(1000, 1280, LAST_REPLY, queued=True) == pytest.approx(QUIET_S, abs=0.011)
+
+
+@pytest.mark.parametrize(("rate_after", "congested"), [(5_000_000, True), (500_000, False)])
+def test_loss_is_congestion_near_the_peak_rate_and_a_bad_line_far_below_it(rate_after, congested):
+    window, received = ProbeWindow(INTERVAL), 0
+    congestion = Congestion(INTERVAL, window)
+    for number in range(400):
+        now = number * INTERVAL
+        received += int((5_000_000 if number < 100 else rate_after) * INTERVAL)
+        congestion.sample(Traffic(received, received // 1280, 0, 0), now)
+        window.sent(number, now)
+        if number < 100 or number % 5:
+            window.answered(number, now + 0.001)
+    assert window.evaluate(now).lossy
+    assert congestion.congested(now) == congested
+
+
+def test_counters_are_the_kernels():
+    counters = Counters("lo")
+    before = counters.read()
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.bind(("127.0.0.1", 0))
+        sock.sendto(bytes(5000), sock.getsockname())
+    after = counters.read()
+    counters.close()
+    assert after.received_bytes - before.received_bytes > max(5000, after.received_packets - before.received_packets)
+    assert after.sent_packets > before.sent_packets
+    assert Counters("no-such-device").read() is None

@@ -1,0 +1,295 @@
+"""What the API is told, as a function of what etcd and the API hold: nothing at rest, and never others' objects."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from fsm.effects import Write as Put
+from fsm.places import DesiredPlace, MachinePlace, Place, ReportPlace, SpecPlace
+from fsm.records import (
+    AgentBase,
+    Condition,
+    EdgeGatewaySpec,
+    EdgeReport,
+    EdgeSpec,
+    GatewayWitness,
+    Identity,
+    LabelRequirement,
+    PoolRecord,
+    PoolSpec,
+    Tunnel,
+)
+from fsm.types import MANUAL
+from orchestrator.kube import patches, status
+from orchestrator.kube.in_use import AddressesInUse
+from orchestrator.kube.patches import OURS, Beside, Present, Write
+from orchestrator.kube.resources import GROUPS, PEERS, POOLS, ROUTES, Head, Metadata, Object, Resource
+from orchestrator.kube.service import METALLB_ANNOTATION, Service
+from orchestrator.kube.source import FINALIZER
+from orchestrator.store.cache import Knowledge
+from orchestrator.store.keys import Keys
+
+METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
+WEB = PoolSpec("web", "192.0.2.0/24", ("192.0.2.0/26",), "group", auto_assign=False, namespaces=("ingress",))
+GROUP = EdgeGatewaySpec("group", (EdgeSpec("edge-1", "203.0.113.1", 64512),), ("gw-a", "gw-b"), 64513)
+START_MS = 1_900_000_000_000
+MOVE: dict[str, Any] = {
+    "from": "gw-b",
+    "to": "gw-a",
+    "event": "OwnerUnfit",
+    "started_ms": 1_900_000_000_000,
+    "withdraw_ms": 1.4,
+}
+RECORD = PoolRecord("web", "ActiveHealthy", "gw-a", standby="gw-b", epoch=7, addresses=WEB.addresses, last_move=MOVE)
+TUNNEL = Tunnel("gw-a", 0, "k", "", 51820, "10.77.0.0", "10.77.0.1", "10.78.0.1", 64512, 64513)
+UP = GatewayWitness(session="up", probe="passing", settled=True)
+NOW, LATER = "2030-03-17T10:00:00Z", "2030-03-17T11:00:00Z"
+
+
+@dataclass
+class Api:
+    """An API server of paper: it keeps what is applied, and makes up the rest."""
+
+    shelves: dict[str, dict[str, Object]] = field(default_factory=dict)
+    absent: str = ""
+
+    def shelf(self, resource: Resource) -> dict[str, Object]:
+        return self.shelves.setdefault(resource.kind, {})
+
+    def present(self) -> Present:
+        return Present(
+            METALLB,
+            ("MetalLBAbsent", self.absent) if self.absent else ("", ""),
+            *(self.shelf(each) for each in (POOLS, GROUPS, PEERS, ROUTES, METALLB)),
+        )
+
+    def make(self, resource: Resource, name: str, spec: dict[str, Any] | None = None, **metadata: Any) -> None:
+        head = Metadata(name=name, uid=f"uid-{name}", generation=3, **metadata)
+        self.shelf(resource)[name] = Object(head, spec or {})
+
+    def take(self, write: Write) -> None:
+        shelf = self.shelf(write.resource)
+        if write.body is None:
+            assert shelf.pop(write.name).metadata.uid == write.uid
+            return
+        if write.name not in shelf:
+            assert not write.part
+            self.make(write.resource, write.name)
+        found, body = shelf[write.name], write.body
+        given = {name: tuple(v) if isinstance(v, list) else v for name, v in body.get("metadata", {}).items()}
+        metadata = msgspec.structs.replace(found.metadata, **given)
+        shelf[write.name] = Object(metadata, found.spec | body.get("spec", {}), body.get("status", found.status))
+        if metadata.deletion_timestamp is not None and not metadata.finalizers:
+            del shelf[write.name]
+
+
+def known(*puts: tuple[Place, object | None]) -> Knowledge:
+    found = Knowledge(Keys(), 1.0)
+    tell(found, *puts)
+    return found
+
+
+def tell(found: Knowledge, *puts: tuple[Place, object | None]) -> None:
+    revision = max(found.revisions.values(), default=0) + 1
+    found.committed([Put(place, value) for place, value in puts], revision)
+
+
+def settled() -> Knowledge:
+    return known(
+        (SpecPlace("EIPPool", "web"), WEB),
+        (SpecPlace("EdgeGateway", "group"), GROUP),
+        (SpecPlace("Identity", "node.gw-a"), Identity("node", "gw-a", "k")),
+        (MachinePlace("pool", "web"), RECORD),
+        (DesiredPlace("edge", "edge-1", "group", "group"), AgentBase((TUNNEL,))),
+        (ReportPlace("edge", "edge-1"), EdgeReport("i", {"gw-a": UP})),
+    )
+
+
+def bring(api: Api, found: Knowledge, now: str = NOW, **beside: Any) -> list[Write]:
+    """Do what is planned, call by call, until nothing is left."""
+    done: list[Write] = []
+    used = AddressesInUse()
+    used.change("shops/shop", frozenset(), frozenset({"192.0.2.1", "192.0.2.2", "192.0.2.3"}))
+    about = Beside(now, used=used, seen=status.views(found, 0.0)) if not beside else Beside(now, **beside)
+    for look, name in ((patches.for_pool, "web"), (patches.for_group, "group"), (patches.for_peer, "gw-a")):
+        while write := next(iter(look(name, found, api.present(), about)), None):
+            done.append(write)
+            api.take(write)
+            assert len(done) < 30, "it never comes to rest"
+    return done
+
+
+def started() -> tuple[Api, Knowledge]:
+    api, found = Api(), settled()
+    api.make(POOLS, "web")
+    api.make(GROUPS, "group")
+    bring(api, found)
+    return api, found
+
+
+def conditions(found: Object) -> dict[str, tuple[str, str]]:
+    return {each["type"]: (each["status"], each["reason"]) for each in found.status["conditions"]}
+
+
+def events(done: Iterable[Write]) -> list[tuple[str, str]]:
+    return [(told["type"], told["reason"]) for write in done for told in write.news]
+
+
+def test_everything_that_the_api_says_of_a_pool() -> None:
+    api, _ = started()
+    pool, route = api.shelf(POOLS)["web"], api.shelf(ROUTES)["web"]
+    assert pool.metadata.finalizers == (FINALIZER,)
+    assert {name: pool.status[name] for name in ("observedGeneration", "owner", "addressesUsed", "addressesFree")} == {
+        "observedGeneration": 3, "owner": "gw-a", "addressesUsed": 3, "addressesFree": 61,
+    }  # fmt: skip
+    assert conditions(pool) == {
+        "Ready": ("True", "ActiveHealthy"),
+        "Advertised": ("True", "ActiveHealthy"),
+        "Progressing": ("False", "ActiveHealthy"),
+        "Degraded": ("False", "ActiveHealthy"),
+        "Allocatable": ("True", "PoolWritten"),
+    }
+    assert route.spec == {"poolRef": "web", "gatewayRef": "group"}
+    assert route.status["nextHops"] == [{"edge": "edge-1", "address": "10.77.0.1"}]
+    assert route.status["lastMove"]["phasesMilliseconds"] == {"withdraw": 1}
+    assert (route.status["activePeer"], route.status["standbyPeer"], route.status["mtu"]) == ("gw-a", "gw-b", 1280)
+
+
+def test_everything_that_the_api_says_of_a_gateway() -> None:
+    api, _ = started()
+    peer = api.shelf(PEERS)["gw-a"]
+    assert peer.spec == {"gatewayRef": "group", "nodeName": "gw-a"}
+    assert peer.status["publicKey"] == "k"
+    edge = {"name": "edge-1", "address": "10.77.0.1", "handshake": "Fresh", "bgp": "ESTABLISHED"}
+    assert peer.status["edges"] == [edge]
+    assert api.shelf(GROUPS)["group"].status["gateways"] == 2
+
+
+def test_nothing_is_written_at_rest() -> None:
+    api, found = started()
+    assert bring(api, found, LATER) == []
+
+
+def test_a_condition_keeps_its_time_until_its_status_changes() -> None:
+    api, found = started()
+    tell(found, (MachinePlace("pool", "web"), replace(RECORD, state="Stranded")))
+    bring(api, found, LATER)
+    times = {each["type"]: each["lastTransitionTime"] for each in api.shelf(POOLS)["web"].status["conditions"]}
+    assert (times["Ready"], times["Progressing"]) == (LATER, NOW)
+
+
+def test_a_move_is_an_event_and_a_new_pool_is_none() -> None:
+    api, found = Api(), settled()
+    api.make(POOLS, "web")
+    assert events(bring(api, found)) == []
+    move = {**MOVE, "from": "gw-a", "to": "gw-b", "started_ms": 1_900_000_009_000}
+    tell(found, (MachinePlace("pool", "web"), replace(RECORD, owner="gw-b", epoch=8, last_move=move)))
+    assert events(bring(api, found)) == [("Normal", "Moved")]
+
+
+def test_what_goes_wrong_and_well_again_is_told_once_each() -> None:
+    api, found = started()
+    damped = Condition("Damped", "TooManyMoves", "4 moves within a minute")
+    tell(found, (MachinePlace("pool", "web"), replace(RECORD, conditions=(damped,))))
+    assert events(bring(api, found)) == [("Warning", "Damped")]
+    assert events(bring(api, found)) == []
+    tell(found, (MachinePlace("pool", "web"), RECORD))
+    assert events(bring(api, found)) == [("Normal", "Recovered")]
+
+
+def test_a_pool_that_people_move_is_not_degraded_by_that() -> None:
+    api, found = started()
+    tell(found, (MachinePlace("pool", "web"), replace(RECORD, conditions=(Condition(MANUAL, "ByOrderOnly", "so"),))))
+    assert events(bring(api, found)) == []
+    assert conditions(api.shelf(POOLS)["web"])["Degraded"] == ("False", "ActiveHealthy")
+
+
+def test_a_refused_object_is_told_why_and_its_pool_goes_on() -> None:
+    api, found = started()
+    said = {("EIPPool", "web"): ("spec.addresses[0]: a prefix",)}
+    assert events(bring(api, found, problems=said)) == [("Warning", "Refused")]
+    assert conditions(api.shelf(POOLS)["web"])["Ready"] == ("True", "ActiveHealthy")
+    assert conditions(api.shelf(POOLS)["web"])["Degraded"] == ("True", "Refused")
+
+
+def test_metallb_gets_the_same_prefixes_and_again_when_somebody_changes_them() -> None:
+    api, found = started()
+    pool = api.shelf(METALLB)["web"]
+    assert (pool.spec["addresses"], pool.spec["autoAssign"], pool.metadata.labels) == (["192.0.2.0/26"], False, OURS)
+    api.shelf(METALLB)["web"] = Object(pool.metadata, pool.spec | {"addresses": ["198.51.100.0/24"]})
+    assert [write.resource for write in bring(api, found)] == [METALLB]
+    assert api.shelf(METALLB)["web"].spec == pool.spec
+
+
+def test_an_address_pool_of_somebody_else_is_left_alone() -> None:
+    api, found = Api(), settled()
+    api.make(POOLS, "web")
+    api.make(METALLB, "web", {"addresses": ["198.51.100.0/24"]})
+    assert METALLB not in {write.resource for write in bring(api, found)}
+    assert conditions(api.shelf(POOLS)["web"])["Allocatable"] == ("False", "ForeignPool")
+
+
+def test_metallb_gets_the_selectors_each_once() -> None:
+    """It takes no change of any pool any more where one is given twice."""
+    front = (LabelRequirement("tier", "In", ("front",)),)
+    spec = replace(WEB, namespace_selectors=(front, front), service_selectors=(front,), avoid_buggy_ips=True)
+    told = status.address_pools(spec, AddressesInUse())["web"]
+    selector = {"matchExpressions": [{"key": "tier", "operator": "In", "values": ["front"]}]}
+    assert told["avoidBuggyIPs"]
+    assert told["serviceAllocation"] == {
+        "priority": 0, "namespaces": ["ingress"], "namespaceSelectors": [selector], "serviceSelectors": [selector],
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("wanted", "told", "ours", "annotations"),
+    [
+        ("web", None, False, {METALLB_ANNOTATION: "web"}),
+        ("web", "old", True, {METALLB_ANNOTATION: "web"}),
+        (None, "web", True, {}),
+        ("web", "web", False, None),
+        (None, "theirs", False, None),
+        (None, None, False, None),
+    ],
+)
+def test_metallb_is_told_what_is_wanted_and_only_what_was_ours_goes(
+    wanted: str | None, told: str | None, ours: bool, annotations: dict[str, str] | None
+) -> None:
+    service = Service(Head("shop", "web"), metallb_pool=told, ours=frozenset({METALLB_ANNOTATION} if ours else ()))
+    calls = patches.for_service(service, {METALLB_ANNOTATION: wanted} if wanted else {})
+    done = [(write.resource.namespace, write.part, write.body) for write in calls]
+    body = {"metadata": {"annotations": annotations}} if annotations else {}
+    assert done == ([("web", "status", body)] if annotations is not None else [])
+
+
+def test_without_metallb_all_else_is_as_ever() -> None:
+    api, found = Api(absent="MetalLB is not installed here"), settled()
+    api.make(POOLS, "web")
+    bring(api, found)
+    assert conditions(api.shelf(POOLS)["web"])["Allocatable"] == ("False", "MetalLBAbsent")
+    assert conditions(api.shelf(POOLS)["web"])["Ready"] == ("True", "ActiveHealthy")
+
+
+def test_a_deleted_pool_goes_from_metallb_and_the_api_once_nothing_is_left_of_it() -> None:
+    api, found = started()
+    pool = api.shelf(POOLS)["web"]
+    going = msgspec.structs.replace(pool.metadata, deletion_timestamp=LATER)
+    api.shelf(POOLS)["web"] = Object(going, pool.spec, pool.status)
+    tell(found, (SpecPlace("EIPPool", "web"), replace(WEB, deleted=True)))
+    bring(api, found)
+    assert api.shelf(POOLS) and api.shelf(METALLB), "an edge may still send to it"
+    tell(found, (SpecPlace("EIPPool", "web"), None), (MachinePlace("pool", "web"), None))
+    assert [(write.resource, write.body is None) for write in bring(api, found)] == [
+        (METALLB, True), (POOLS, False), (ROUTES, True),
+    ]  # fmt: skip
+    assert not api.shelf(POOLS)
+
+
+def test_a_store_that_was_emptied_takes_no_address_from_a_service() -> None:
+    api, _ = started()
+    bring(api, known())
+    assert api.shelf(METALLB)["web"].spec["addresses"] == ["192.0.2.0/26"]
+    assert api.shelf(POOLS)["web"].metadata.finalizers == (FINALIZER,)

@@ -1,0 +1,88 @@
+"""What tenants write costs everybody else next to nothing: objects as large as an API server takes them, and larger."""
+
+import json
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from orchestrator.kube.in_use import AddressesInUse
+from orchestrator.kube.informer import LARGEST, Lines
+from orchestrator.kube.service import ADDRESSES_ANNOTATION, POOL_ANNOTATION, WAITING, Service, read_service
+from orchestrator.kube.service_annotations import why_none
+
+HEAD = {"name": "shop", "namespace": "web", "uid": "u", "resourceVersion": "7"}
+
+
+def text(metadata: dict[str, Any], spec: dict[str, Any], status: dict[str, Any]) -> bytes:
+    value = {"metadata": HEAD | metadata, "spec": spec, "status": status}
+    return json.dumps(value, separators=(",", ":")).encode()
+
+
+def normal() -> bytes:
+    """With what kubectl and controllers leave on a Service."""
+    written = {"manager": "kubectl", "fieldsV1": {"f:spec": {f"f:{n}": {} for n in range(40)}}}
+    annotations = {POOL_ANNOTATION: "web", "kubectl.kubernetes.io/last-applied-configuration": "x" * 800}
+    given = {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}
+    return text({"annotations": annotations, "managedFields": [written] * 3}, {"ports": [{"port": 80}]}, given)
+
+
+HOSTILE: dict[str, Callable[[int], bytes]] = {
+    "a name": lambda n: text({"annotations": {POOL_ANNOTATION: "x" * n}}, {}, {}),
+    "addresses": lambda n: text({"annotations": {ADDRESSES_ANNOTATION: "192.0.2.1," * (n // 10)}}, {}, {}),
+    "annotations": lambda n: text({"annotations": {f"a{i}": "" for i in range(n // 12)}}, {}, {}),
+    "labels": lambda n: text({"labels": {f"a{i}": "" for i in range(n // 12)}}, {}, {}),
+    "writers": lambda n: text({"managedFields": [{"manager": "m"}] * (n // 16)}, {}, {}),
+    "ports": lambda n: text({}, {"ports": [{"port": i} for i in range(n // 16)]}, {}),
+    "selectors": lambda n: text({}, {"selector": {f"a{i}": "" for i in range(n // 12)}}, {}),
+    "given": lambda n: text({}, {}, {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}] * (n // 20)}}),
+    "conditions": lambda n: text({}, {}, {"conditions": [{"type": WAITING, "message": "x" * n}]}),
+}
+
+
+def handled(data: bytes) -> Service:
+    """All that a Service goes through."""
+    found = read_service(data)
+    used = AddressesInUse()
+    used.change("web/shop", frozenset(), found.addresses)
+    why_none(found, None, used, ("", ""), "")
+    return found
+
+
+def took_s(data: bytes, times: int) -> float:
+    """The shortest of some tries."""
+    found = []
+    for _ in range(10):
+        begin = time.thread_time()
+        for _ in range(times):
+            handled(data)
+        found.append((time.thread_time() - begin) / times)
+    return min(found)
+
+
+@pytest.mark.parametrize("kind", HOSTILE)
+def test_a_hostile_service_costs_what_its_bytes_do(kind: str) -> None:
+    """And there are no more than `LARGEST` of these: what is larger is not read."""
+    usual, hostile = normal(), HOSTILE[kind](LARGEST - 300)
+    assert LARGEST / 2 < len(hostile) <= LARGEST
+    longer, larger = took_s(hostile, 1) / took_s(usual, 50), len(hostile) / len(usual)
+    assert longer < 3 * larger, f"it is {larger:.0f} times as large and takes {longer:.0f} times as long"
+
+
+@pytest.mark.parametrize("kind", HOSTILE)
+def test_what_is_kept_of_a_service_does_not_grow(kind: str) -> None:
+    small, large = (len(repr(read_service(HOSTILE[kind](size)))) for size in (10_000, 200_000))
+    assert large <= small < 2000
+
+
+def test_the_longest_name_is_no_pools() -> None:
+    """A pool has 63 characters at most, so that a longer name that begins like its own is another one."""
+    assert read_service(text({"annotations": {POOL_ANNOTATION: "x" * 64}}, {}, {})).pool != "x" * 63
+
+
+def test_a_line_that_is_too_long_is_left_out_and_the_next_one_is_read() -> None:
+    lines, told = Lines(), b"a\n" + b"x" * (LARGEST + 1) + b"\nb" + b"y" * 10 + b"\nc"
+    pieces = [told[at : at + 1000] for at in range(0, len(told), 1000)]
+    assert [line for piece in pieces for line in lines.take(piece)] == [b"a", b"b" + b"y" * 10]
+    assert lines.lost

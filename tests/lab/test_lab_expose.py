@@ -1,0 +1,250 @@
+"""`bgplb expose` with real packets, on an edge that also has the command line and the manifest folder."""
+
+import json
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+from bgplb_lab import addresses, control, observe, standard
+from bgplb_lab.addresses import CLIENT, WORKER
+from bgplb_lab.demo import EDGE
+from bgplb_lab.lab import Lab
+from bgplb_lab.topology import Service
+
+from orchestrator.status.verdict import verdict
+from tests.lab.standing import need_machine, standing
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
+
+SHARED, SHARED_IPV6 = addresses.SITES[0].address, addresses.SITES[0].address_ipv6
+ON_LINK, ON_LINK_IPV6, ROUTED, BEFORE_NAT = "203.0.113.130", "2001:db8:113::30", "192.0.2.77", "198.18.9.9"
+GATEWAYS = ("gw-a", "gw-b")
+
+SERVER = """
+import select, socket, sys
+name, sockets = sys.argv[1], []
+for port in sys.argv[2:]:
+    sockets.append(socket.create_server(("::", int(port)), family=socket.AF_INET6, dualstack_ipv6=True))
+    sockets.append(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
+    sockets[-1].bind(("::", int(port)))
+while True:
+    for sock in select.select(sockets, [], [])[0]:
+        request, peer = sock.accept() if sock.type == socket.SOCK_STREAM else sock.recvfrom(99)
+        reply = f"{name} {sock.getsockname()[1]} {peer[0].removeprefix('::ffff:')}".encode()
+        if sock.type == socket.SOCK_STREAM:
+            request.send(reply), request.close()
+        elif request == b"who":
+            sock.sendto(reply, peer)
+"""
+CLIENT_PROGRAM = """
+import socket, sys
+address, port, protocol = sys.argv[1:]
+kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
+sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
+sock.settimeout(3)
+try:
+    if protocol == "udp":
+        sock.bind(("", 40000))  # always the same flow, which a stale conntrack entry would capture
+    sock.connect((address, int(port)))
+    if protocol == "udp":
+        sock.send(b"who")
+    print(sock.recv(99).decode())
+except OSError as error:
+    print(type(error).__name__)
+"""
+REFUSED = "ConnectionRefusedError"
+
+
+def serving(machine, **ports):
+    """Add services that tell TCP and UDP clients the host's name, the port and the client's address."""
+    argv = (sys.executable, "-I", "-S", "-c", SERVER, machine.name)
+    added = (Service(name, (*argv, *map(str, numbers))) for name, numbers in ports.items())
+    return replace(machine, services=(*machine.services, *added))
+
+
+@pytest.fixture(scope="module")
+def lab():
+    need_machine()
+    topology = standard.topology(standard.Options(profile=standard.Profile.WAN))
+    hosts = {name: host for name, host in topology.machines.items() if name not in ("orch-2", "orch-3")}
+    hosts["worker-1"] = serving(hosts["worker-1"], web=[443], game=[6000, 6001], last=[6002])  # it has no default route
+    hosts[EDGE] = serving(hosts[EDGE], ssh=[22])
+    hosts |= {name: serving(hosts[name], local=[8081]) for name in GATEWAYS}
+    manifests = {"edge-gateway.yaml": topology.manifests["edge-gateway.yaml"]}
+    with standing(Lab("expose", print, replace(topology, machines=hosts, manifests=manifests))) as running:
+        running.inside("transit", "ip", "address", "add", "203.0.113.129/25", "dev", "edge0")
+        running.inside(EDGE, "ip", "address", "add", "203.0.113.254/25", "dev", "up0")
+        running.inside("orch-1", running.programs.bgplb, "status", "--wait", "60", timeout_s=90)
+        yield running
+
+
+def expose(lab, words, code=0, on=EDGE):
+    folder = lab.disk_folder / "manifests"
+    argv = control.enter(
+        lab.pid(on), [lab.programs.bgplb, "expose", *words.split(), f"--manifests={folder}"], whole=True
+    )
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
+    print(f"$ bgplb expose {words}\n{done.stdout}{done.stderr}")
+    assert done.returncode == code
+    return done.stdout + done.stderr
+
+
+def ask(lab, address, port, protocol="tcp", on="client"):
+    return lab.inside(on, sys.executable, "-I", "-S", "-c", CLIENT_PROGRAM, address, str(port), protocol).strip()
+
+
+def eventually(read, expected):
+    end = time.monotonic() + 90
+    while (found := read()) != expected and time.monotonic() < end:
+        time.sleep(0.2)
+    assert found == expected
+
+
+def wait_status(lab, word, *texts):
+    def mismatch():
+        found = verdict(observe.replica(lab, {"cmd": "status"}))
+        return None if found["word"] == word and all(text in json.dumps(found) for text in texts) else found
+
+    eventually(mismatch, None)
+
+
+def owner(lab, pool):
+    return next(each["owner"] for each in observe.replica(lab, {"cmd": "status"})["pools"] if each["name"] == pool)
+
+
+def service(lab, host, verb, name):
+    lab.command(host, {"cmd": verb, "name": name})
+
+
+def traces(lab):
+    """Everything that an exposure adds to a kernel."""
+    script = (
+        "nft list table inet bgplb | grep -E 'mappings|forwards'; ip neigh show proxy;"
+        "sysctl net.ipv6.conf.all.proxy_ndp;"
+        "(ip route show table all; ip rule; ip -6 rule) | grep -E '10\\.79\\.|fd79:|metric 4096|p0.* proto 77'; true"
+    )
+    return {line for host in (EDGE, *GATEWAYS) for line in lab.inside(host, "sh", "-c", script).splitlines()}
+
+
+@pytest.fixture(autouse=True)
+def leaves_no_trace(lab):
+    yield
+    for file in (lab.disk_folder / "manifests").glob("expose-*"):
+        file.unlink()
+    eventually(lambda: traces(lab), {"net.ipv6.conf.all.proxy_ndp = 0"})
+    wait_status(lab, "OK", "0 of 0")
+
+
+def test_ports_of_shared_on_link_and_routed_addresses(lab):
+    others = (
+        f"5000-5002/udp --to {WORKER}:6000",
+        "80/tcp --to gateway:8081",
+        f"53/udp --to gateway:8081 --udp-request {b'who'.hex()}",
+        f"22/tcp --to {WORKER}:443 --address {ON_LINK}",
+        f"22/tcp --to [fd10::13]:443 --address {ON_LINK_IPV6}",
+        f"443/tcp --to {WORKER}:6000 --address {ROUTED}",
+    )
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(lambda words: expose(lab, f"{words} --wait 0"), others))
+    assert f"{SHARED}:443/tcp -> {WORKER}:443 is served by gw-" in expose(lab, f"443/tcp --to {WORKER}:443")
+    assert "port 22/tcp is in use" in expose(lab, f"20-30/tcp --to {WORKER}", code=6)
+    wait_status(lab, "OK", "7 of 7")
+
+    assert ask(lab, SHARED, 22) == f"{EDGE} 22 {CLIENT}"
+    assert ask(lab, SHARED, 444) == ask(lab, "127.0.0.1", 443, on=EDGE) == REFUSED
+    assert ask(lab, SHARED, 80) == f"{owner(lab, 'expose-tcp-80')} 8081 {CLIENT}"
+    assert ask(lab, SHARED, 53, "udp") == f"{owner(lab, 'expose-udp-53')} 8081 {CLIENT}"
+    assert [ask(lab, SHARED, 5000 + n, "udp")[:13] for n in range(3)] == [f"worker-1 {6000 + n}" for n in range(3)]
+    assert ask(lab, ROUTED, 443).startswith("worker-1 6000")
+    rule = f"ip daddr {BEFORE_NAT} dnat to {SHARED}"
+    lab.inside("transit", "nft", f"table ip one {{ chain c {{ type nat hook prerouting priority 0; {rule}; }}; }}")
+    for where in ((SHARED, 443), (BEFORE_NAT, 443), (ON_LINK, 22), (ON_LINK_IPV6, 22), (SHARED, 443, "tcp", EDGE)):
+        assert ask(lab, *where).startswith("worker-1 443"), where
+
+    service(lab, "worker-1", "stop", "last")
+    wait_status(lab, "OUTAGE", "6 of 7", f"{WORKER}:6002/udp: port unreachable")
+    listed = json.loads(expose(lab, "list -o json"))["exposures"]
+    assert {row["ports"]: row["state"] for row in listed if row["state"] != "served"} == {"5000-5002/udp": "down"}
+    assert ask(lab, SHARED, 5000, "udp").startswith("worker-1 6000")
+    service(lab, "worker-1", "start", "last")
+
+    expose(lab, "remove 5000-5002/udp")
+    eventually(lambda: ask(lab, SHARED, 5000, "udp"), REFUSED)
+    assert ask(lab, SHARED, 443).startswith("worker-1 443")
+
+
+@pytest.mark.chaos
+def test_a_running_udp_flow_follows_every_change(lab):
+    expose(lab, "80/tcp --to gateway:8081 --ipv6")
+    assert ask(lab, SHARED_IPV6, 80).endswith("8081 2001:db8:51::10")
+    assert ask(lab, SHARED, 5000, "udp") == REFUSED
+    assert "A hung or firewalled UDP service passes" in expose(lab, f"5000/udp --to {WORKER}:6000")
+    assert ask(lab, SHARED, 5000, "udp").startswith("worker-1 6000")
+    expose(lab, f"5000/udp --to {WORKER}:6001")
+    assert ask(lab, SHARED, 5000, "udp").startswith("worker-1 6001")
+    assert "10.10.0.99:5000/udp" in expose(lab, "5000/udp --to 10.10.0.99", code=1)
+
+
+@pytest.mark.chaos
+def test_firewall_rules_are_named_and_the_printed_fixes_work(lab):
+    blocks = {EDGE: ("forward", 6001), **dict.fromkeys(GATEWAYS, ("input", 8081))}
+    for host, (hook, port) in blocks.items():
+        chain = f"chain c {{ type filter hook {hook} priority 0; udp dport {port} drop; }}"
+        lab.inside(host, "nft", f"table inet wall {{ {chain}; }}")
+    for words, port in (("53/udp --to gateway:8081", 53), (f"6000-6002/udp --to {WORKER}", 6001)):
+        lines = expose(lab, words, code=1).splitlines()
+        wait_status(lab, "OUTAGE", "table inet wall")
+        for heading, fix in pairwise(lines):
+            if heading.startswith("On "):
+                lab.inside(heading.split()[1].rstrip(","), "sh", "-c", fix)
+        expose(lab, words)
+        assert "Error" not in ask(lab, SHARED, port, "udp")
+
+    lab.inside(EDGE, "nft", "table inet deny { chain c { type filter hook forward priority 0; policy drop; }; }")
+    assert "firewall rules added" in expose(lab, f"443/tcp --to {WORKER} --open-firewall")
+    assert ask(lab, SHARED, 443).startswith("worker-1 443")
+
+
+@pytest.mark.chaos
+def test_the_edge_keeps_its_own_ports_and_proxies_a_pool(lab):
+    assert "the edge itself listens on port 22" in expose(lab, f"22/tcp --to {WORKER}:443", code=6, on="orch-1")
+    assert "nothing is exposed" in expose(lab, "list")
+    text = expose(lab, f"21-22/tcp --to {WORKER}:6000 --pool-address {ON_LINK} --dry-run", on="orch-1")
+    (lab.disk_folder / "manifests/expose-edited.yaml").write_text(text + "  proxyNeighbors: true\n")
+    wait_status(lab, "OUTAGE", "21-22/tcp is not forwarded")
+    eventually(lambda: ask(lab, SHARED, 21)[:13], "worker-1 6000")
+    assert ask(lab, SHARED, 22).startswith(EDGE)
+    assert ask(lab, ON_LINK, 22).startswith("worker-1 6001")
+
+
+@pytest.mark.chaos
+def test_a_session_address_replaces_the_gateways_as_the_source(lab):
+    text = expose(lab, f"443/tcp --to {WORKER} --dry-run")
+    (lab.disk_folder / "manifests/expose-edited.yaml").write_text(text + "  sessionAddresses: [10.10.0.200]\n")
+    wait_status(lab, "OK", "1 of 1")
+    assert ask(lab, SHARED, 443) == "worker-1 443 10.10.0.200"
+
+
+@pytest.mark.chaos
+def test_failover_and_a_reboot_of_the_edge_without_a_leader(lab):
+    expose(lab, f"80/tcp --to gateway:8081 --address {ON_LINK}")
+    wait_status(lab, "OK")
+    first = ask(lab, ON_LINK, 80).split()[0]
+    (second,) = set(GATEWAYS) - {first}
+    service(lab, first, "stop", "local")
+    eventually(lambda: ask(lab, ON_LINK, 80), f"{second} 8081 {CLIENT}")
+    service(lab, first, "start", "local")
+    wait_status(lab, "OK")
+
+    service(lab, "orch-1", "stop", "orchestrator")
+    control.kill_machine(EDGE, lab.pid(EDGE))
+    lab.power_on(EDGE)
+    lab.inside("transit", "ip", "neigh", "flush", "all")  # the lab's hosts get new MAC addresses
+    eventually(lambda: ask(lab, ON_LINK, 80)[5:], f"8081 {CLIENT}")
+    expose(lab, f"remove 80/tcp --address {ON_LINK} --wait 0")
+    service(lab, "orch-1", "start", "orchestrator")
+    expose(lab, f"remove 80/tcp --address {ON_LINK}")

@@ -1,0 +1,32 @@
+"""While a gateway's BGP session is down, only probes show that it is alive."""
+
+import functools
+import os
+import signal
+import time
+
+import pytest
+from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.demo import OWNER
+from bgplb_lab.faults.services import processes_in
+
+from tests.lab.under_fault import OTHER, moved, suffer
+
+pytestmark = [pytest.mark.lab, pytest.mark.chaos]
+
+
+def test_a_short_stall_with_a_frozen_bird_is_a_failover(whole_lab, healthy):
+    tunnels = processes_in(whole_lab.pid(OWNER), "wireguard-go")
+    if not tunnels:
+        pytest.skip("needs wireguard-go: a kernel tunnel cannot be stopped")
+
+    @functools.cache
+    def stall_once():
+        os.kill(tunnels[0], signal.SIGSTOP)
+        time.sleep(0.2)
+        os.kill(tunnels[0], signal.SIGCONT)
+
+    seen = suffer(
+        whole_lab, healthy, "bird-freeze", OWNER, until=lambda: stall_once() or moved(whole_lab), ends_at=OTHER
+    )
+    assert (seen.states, seen.since_heal.lost) == (UNPLANNED, 0)

@@ -1,0 +1,43 @@
+"""The leader and status say before a move that conntrack sync would not protect a pool's flows."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import NodeReport, SyncReport
+from tests.leader.model import MAIL, WEB
+from tests.leader.test_pool_health import conditions, said, together
+
+KEEPING = replace(WEB, session_addresses=("10.10.0.200",))
+
+
+@pytest.mark.parametrize(
+    ("reporter", "peers", "reason"),
+    [
+        ("gw-a", {"gw-b": "silent"}, "PeerSilent"),
+        ("gw-a", {}, "PeerSilent"),
+        ("gw-a", {"gw-b": "lagging"}, "PeerLagging"),
+        ("gw-b", {"gw-a": "syncing"}, "PeerSyncing"),
+        ("gw-b", {"gw-a": "failing"}, "ReplicasRejected"),
+        ("gw-b", {"gw-a": "stopped"}, "SyncStopped"),
+    ],
+)
+async def test_impaired_sync_is_a_condition_and_prevents_no_failover(reporter, peers, reason):
+    world, leader = await together(KEEPING, MAIL)
+    world.lan[reporter] = NodeReport(f"i-{reporter}", True, sync=SyncReport(peers))
+    await world.round(leader, ticks=4)
+    assert [(each.type, each.reason) for each in world.machine().conditions] == [("FlowsUnprotected", reason)]
+    assert conditions(world, "mail") == set()
+    word, text = said(world)
+    assert word == "DEGRADED" and "a move to gw-b would break connections" in text
+    world.power_cut("gw-a")
+    await world.round(leader, ticks=8)
+    assert world.state() == ("ActiveHealthy", "gw-b") and conditions(world) == {"NoStandby"}
+
+
+async def test_the_legacy_transport_is_visible_but_does_not_hold_up_an_upgrade():
+    world, leader = await together(KEEPING)
+    world.lan["gw-b"] = NodeReport("i-gw-b", True, sync=SyncReport({"gw-a": "ok"}, ("gw-a",)))
+    await world.round(leader, ticks=4)
+    word, text = said(world)
+    assert word == "OK" and "Conntrack sync with gw-a is unencrypted" in text

@@ -1,0 +1,260 @@
+"""The egress policy state machine, run by the real leader loop on the in-memory store."""
+
+import json
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from fsm.policy.core import current
+from fsm.policy.table import FAILOVER_EVENTS, POLICY, failover_state, following
+from fsm.policy.view import route_id
+from fsm.pool import POOL
+from fsm.records import (
+    Attachment,
+    Condition,
+    EgressPolicySpec,
+    EgressReport,
+    NetworkGatewaySpec,
+    NodeReport,
+    PoolRecord,
+    Precondition,
+    WayOut,
+)
+from orchestrator.intent.loader import Intent
+from orchestrator.status import view
+from orchestrator.status.egress import policy_states
+from orchestrator.status.egress_history import merged
+from orchestrator.store.egress import policy_view
+from tests.leader.model import KEYS, World, group, other, pool
+
+ONE = NetworkGatewaySpec("one", "out-1", "2001:db8:a1::/48", ("100.64.0.0/18",))
+TWO = NetworkGatewaySpec("two", "out-2", "2001:db8:a2::/48", ("100.65.0.0/18",))
+POOLS = tuple(pool(each.pool, f"192.0.2.{n}/32", locator=each.locator) for n, each in enumerate((ONE, TWO), 1))
+WEB, MAIL = EgressPolicySpec("team.web", "web", "lan"), EgressPolicySpec("team.mail", "mail", "lan")
+KEY = KEYS.spec("NetworkEgressPolicy", WEB.name)
+
+
+class Site(World):
+    """Adds compute nodes, which report only when the test says so."""
+
+    def __init__(self):
+        super().__init__()
+        self.replica = self.leader()
+
+    async def apply(self, gateways, *policies):
+        self.replica.loop.intent.offer(Intent(POOLS, (group(),), network_gateways=gateways, egress_policies=policies))
+        await self.round(self.replica, ticks=2)
+
+    def route(self, policy=WEB, node="node-1"):
+        return self.read(KEYS.desired("node", node, "tenant", policy.name), WayOut)
+
+    async def report(self, *policies, node="node-1", **fields):
+        """The node has these policies' attachments, and whichever routes it was given so far."""
+        found = []
+        for number, policy in enumerate(policies, 1):
+            token = route_id(policy.name, route) if (route := self.route(policy, node)) else ""
+            found.append(replace(Attachment(policy.vpc, "lan", f"2001:db8:c1:{number:x}::", token), **fields))
+        self.put(KEYS.observed("node", node, "egress", "node"), EgressReport(tuple(found)))
+        await self.round(self.replica)
+
+    async def request(self, *words):
+        name = self.ask(*words)
+        await self.round(self.replica)
+        return self.answer(name)
+
+    def status(self, policy=WEB):
+        self.replica.sync()
+        return current(self.replica.known.egress_policies()[policy.name], policy_view(self.replica.known))
+
+    def transitions(self):
+        dump = view.dump(self.server.items, KEYS, revision=0, age_ms=0, history=200)
+        found = merged(dump["policies"][0], dump["machines"])
+        assert {(each["event"], each["from"], each["to"]) for each in found} <= POLICY.steps
+        assert all(before["to"] == after["from"] for before, after in pairwise(found))
+        assert found[-1]["to"] == self.status()[0]
+        return [each["to"] for each in found]
+
+
+async def active(*policies):
+    site = Site()
+    await site.apply((ONE,))
+    await site.round(site.replica, ticks=8)
+    await site.apply((ONE,), *policies)
+    await site.report(*policies)
+    await site.report(*policies)
+    assert policy_states(site.replica.known) == {"ActiveHealthy": len(policies)}
+    return site
+
+
+async def test_a_policy_is_healthy_only_while_every_node_confirms_its_route():
+    site = Site()
+    await site.apply((), WEB)
+    await site.round(site.replica, ticks=8)
+    assert site.status() == ("Pending", "no NetworkGateway offers egress")
+    await site.apply((ONE,), WEB)
+    assert site.status() == ("Unattached", "no node has the attachment lan of VPC web")
+    await site.report(WEB)
+    await site.report(WEB, node="node-2")
+    await site.report(WEB)
+    assert site.status() == ("Installing", "waiting for node-2 to confirm the route")
+    await site.report(WEB, node="node-2")
+    await site.report(WEB, error="VRF vrf1 does not exist")
+    assert site.status() == ("RouteFailed", "node-1: VRF vrf1 does not exist")
+    await site.report(WEB)
+    site.expire("node", "node-2")
+    assert site.status()[0] == "NodeSilent", "before any leader has recorded it"
+    await site.round(site.replica)
+    assert site.route(node="node-2") is not None
+    assert site.transitions()[-4:] == ["ActiveHealthy", "RouteFailed", "ActiveHealthy", "NodeSilent"]
+
+
+async def test_a_failover_takes_as_many_writes_with_1000_policies_as_with_one():
+    written = []
+    for count in (1, 1000):
+        site = await active(*(EgressPolicySpec(f"team.p{n}", f"vpc-{n}", "lan") for n in range(count)))
+        owner, revision = site.machine("out-1").owner, site.server.revision
+        site.power_cut(owner)
+        await site.round(site.replica, ticks=4)
+        assert site.state("out-1") == ("ActiveHealthy", other(owner))
+        assert policy_states(site.replica.known) == {"ActiveHealthy": count}
+        keys = (change.key for _, changes in site.server.since(revision) for change in changes)
+        written.append(sorted(key for key in keys if not key.startswith(KEYS.heartbeats_prefix)))
+    assert written[0] == written[1]
+
+
+async def test_the_history_has_the_pools_moves_between_the_policys_own_transitions():
+    site = await active(WEB)
+    for verb in ("hold", "release", "drain"):
+        assert (await site.request(verb, "out-1")).accepted
+        await site.round(site.replica, ticks=4)
+    for _ in site.gateways:
+        site.power_cut(site.machine("out-1").owner)
+        await site.round(site.replica, ticks=8)
+    await site.report()
+    assert " ".join(site.transitions()) == (
+        "Unattached Installing ActiveHealthy Draining PeerUpdated StandbyAdvertising ActiveHealthy "
+        "FailureDetected Withdrawn PeerUpdated StandbyAdvertising ActiveHealthy Stranded Unattached Unattached"
+    )
+
+
+@pytest.mark.parametrize("own_transitions", [False, True])
+async def test_a_pool_held_on_a_dead_gateway_strands_its_policies(own_transitions):
+    site = await active(WEB)
+    assert (await site.request("hold", "out-1")).accepted
+    await site.round(site.replica, ticks=4)
+    assert site.status()[0] == "ActiveHealthy"
+    owner, record = site.machine("out-1").owner, site.server.items[KEY]
+    site.power_cut(owner)
+    await site.round(site.replica, ticks=8)
+    assert (site.state("out-1"), site.server.items[KEY]) == (("Held", owner), record)
+    if own_transitions:
+        await site.report(WEB, error="VRF vrf1 is down")
+        await site.report(WEB)
+    assert site.transitions()[-1] == "Stranded"
+    assert owner in site.status()[1] and "while the pool is held" in site.status()[1]
+    assert policy_states(site.replica.known) == {"Stranded": 1}
+    assert (await site.request("release", "out-1")).accepted
+    await site.round(site.replica, ticks=8)
+    assert site.transitions()[-2:] == ["StandbyAdvertising", "ActiveHealthy"]
+
+
+@pytest.mark.parametrize(
+    ("condition", "state"), [("EdgeDown", "Stranded"), ("PathBlocked", "Stranded"), ("NoStandby", "ActiveHealthy")]
+)
+def test_only_an_outage_of_an_active_pool_strands_its_policies(condition, state):
+    assert failover_state(PoolRecord("out-1", "ActiveHealthy", "gw-a", conditions=(Condition(condition, ""),))) == state
+
+
+def test_every_step_of_a_pool_is_a_step_of_its_policies():
+    steps = {(following(a), following(b)) for _, a, b in POOL.steps if "Held" not in (a, b)}
+    assert {(FAILOVER_EVENTS[b], a, b) for a, b in steps if a != b} <= POLICY.steps
+
+
+@pytest.mark.parametrize("left", [(TWO,), (replace(ONE, pool="", locator=""), TWO)], ids=["deleted", "no egress"])
+async def test_an_orphan_names_its_gateway_and_the_remedy(left):
+    site = await active(WEB)
+    await site.apply(left, WEB)
+    state, message = site.status()
+    assert (state, site.route()) == ("Orphaned", None)
+    assert "NetworkGateway one was deleted" in message and "bgplb egress reassign team/web --to" in message
+    assert (await site.request("egress-reassign", WEB.name, "two")).accepted
+    assert site.status()[0] == "Installing", "the node still confirms the old route"
+    await site.report(WEB)
+    assert (site.transitions()[-1], site.route().locator) == ("ActiveHealthy", TWO.locator)
+
+
+async def test_an_orphan_recovers_when_its_gateway_returns():
+    site = await active(WEB)
+    await site.apply((TWO,), WEB)
+    await site.apply((ONE, TWO), WEB)
+    await site.report(WEB)
+    assert (site.transitions()[-1], site.route().locator) == ("ActiveHealthy", ONE.locator)
+
+
+async def test_an_unreadable_gateway_record_orphans_no_policy():
+    site = await active(WEB)
+    before = site.server.items[KEY]
+    site.put(KEYS.spec("NetworkGateway", "one"), {"name": 1})
+    await site.round(site.replica)
+    assert site.server.items[KEY] == before
+    await site.report()
+    assert site.status()[0] == "Unattached", "the manifest has repaired the record"
+
+
+async def test_a_report_in_the_same_pass_does_not_undo_a_reassignment():
+    site = await active(WEB)
+    await site.apply((ONE, TWO), WEB)
+    site.ask("egress-reassign", WEB.name, "two")
+    await site.report(WEB, error="VRF vrf1 is down")
+    assert site.route().locator == TWO.locator
+
+
+@pytest.mark.parametrize("remaining", [(), (replace(WEB, vpc="elsewhere"),)], ids=["deleted", "other VPC"])
+async def test_an_inner_address_is_not_reused_until_its_route_is_removed(remaining):
+    site = await active(WEB)
+    inner = site.route().inner
+    await site.apply((ONE,), MAIL, *remaining)
+    await site.report(MAIL, node="node-2")
+    assert (site.status()[0], site.route()) == ("Unattached" if remaining else "Terminating", None)
+    assert site.route(MAIL, "node-2").inner != inner
+    await site.report(WEB)
+    assert (KEY in site.server.items) == bool(remaining)
+    await site.report(MAIL, node="node-3")
+    assert site.route(MAIL, "node-3").inner == inner
+
+
+async def test_a_policy_can_be_recreated_while_it_terminates():
+    site = await active(WEB)
+    await site.apply((ONE,))
+    await site.apply((ONE,), WEB)
+    await site.report(WEB)
+    assert site.transitions()[3:5] == ["Terminating", "Pending"]
+    assert site.status()[0] == "ActiveHealthy"
+
+
+async def test_a_decommissioned_node_is_forgotten_by_more_policies_than_fit_one_transaction():
+    policies = [EgressPolicySpec(f"team.p{n}", f"vpc-{n}", "lan") for n in range(150)]
+    site = await active(WEB, *policies)
+    assert "still reports" in (await site.request("egress-forget", "node-1")).answer
+    site.expire("node", "node-1")
+    await site.apply((ONE,), *policies)
+    assert policy_states(site.replica.known) == {"NodeSilent": 150, "Terminating": 1}
+    assert (await site.request("egress-forget", "node-1")).accepted
+    assert policy_states(site.replica.known) == {"Unattached": 150}
+    assert site.present("desired/node/node-1") == []
+
+
+async def test_records_and_agents_of_the_previous_release_keep_their_routes():
+    site = await active(WEB)
+    route = site.server.items[KEYS.desired("node", "node-1", "tenant", WEB.name)]
+    record = json.loads(site.server.items[KEY].value)
+    site.put(KEY, {field: record[field] for field in ("name", "vpc", "attachment", "gateway", "places", "schema")})
+    attachment = {"vpc": "web", "name": "lan", "sid": "2001:db8:c1:1::"}
+    site.put(KEYS.observed("node", "node-1", "egress", "node"), {"attachments": [attachment]})
+    for detail, state in (("", "ActiveHealthy"), ("missing: ::/0 in table 1001", "RouteFailed")):
+        check = Precondition("egress", not detail, detail)
+        site.put(KEYS.observed_base("node", "node-1"), NodeReport("i", False, (check,)))
+        await site.apply((ONE, TWO), WEB)
+        assert site.transitions()[-1] == state
+    assert site.server.items[route.key] == route

@@ -1,0 +1,211 @@
+"""Each pool judges gateways by its own health check, address families and features; status says the same."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import HealthCheck, NodeReport, PathFault, Precondition
+from fsm.records.forwarding import Forward, PortMapping
+from orchestrator.status import view
+from orchestrator.status.history import summaries
+from orchestrator.status.verdict import verdict
+from tests.leader.model import KEYS, MAIL, WEB, World, group, other, settled
+
+CHECKED = replace(WEB, health_check=HealthCheck("192.0.2.10", 443))
+DUAL = replace(WEB, addresses=(*WEB.addresses, "2001:db8:2::/64"))
+
+
+def conditions(world, pool="web"):
+    return {each.type for each in world.machine(pool).conditions}
+
+
+def said(world):
+    """The verdict as the command works it out from etcd alone: its word, and all of its text."""
+    before = dict(world.server.items)
+    world.put(KEYS.leader, {"name": "orchestrator-1"})
+    world.obey()
+    known = view.known_from(before, world.server.items, KEYS)
+    found = verdict(view.status(world.server.items, KEYS, known, revision=1, age_ms=0))
+    return found["word"], "\n".join([found["text"], *found["reasons"]])
+
+
+def moves(world):
+    dump = view.dump(world.server.items, KEYS, revision=1, age_ms=0, history=20)
+    return [story["what"] for story in summaries(dump["machines"]) if story["moved"]]
+
+
+async def together(*pools):
+    """A settled world with these pools on gw-a."""
+    world, leader = await settled(group(), *pools)
+    for pool in pools:
+        world.ask("move", pool.name, "gw-a")
+    await world.round(leader, ticks=8)
+    assert said(world)[0] == "OK", said(world)
+    return world, leader
+
+
+async def test_a_check_that_fails_on_the_owner_moves_that_pool_alone():
+    world, leader = await together(CHECKED, MAIL)
+    world.gateways["gw-a"].service = "failing"
+    await world.round(leader, ticks=8)
+    assert (world.state(), world.state("mail")) == (("ActiveHealthy", "gw-b"), ("ActiveHealthy", "gw-a"))
+    word, text = said(world)
+    assert word == "DEGRADED" and "the health check fails on gw-a" in text
+    request = world.ask("move", "web", "gw-a")
+    await world.round(leader)
+    assert world.answer(request).answer == "gw-a is not ready: the health check fails"
+
+
+@pytest.mark.parametrize("standby", ["failing", "doubtful", "unknown"])
+async def test_a_check_that_passes_nowhere_moves_nothing_and_is_an_outage(standby):
+    world, leader = await together(CHECKED)
+    world.gateways["gw-a"].service, world.gateways["gw-b"].service = "failing", standby
+    word, text = said(world)
+    assert word == "OUTAGE" and "fails on gw-a" in text and "passes on no gateway" in text, "before any leader's turn"
+    await world.round(leader, ticks=40)
+    assert world.state() == ("ActiveHealthy", "gw-a") and "ServiceDown" in conditions(world)
+    world.ask("gateway-drain", "gw-a")
+    await world.round(leader, ticks=8)
+    assert world.state() == ("ActiveHealthy", "gw-b"), "maintenance stays possible"
+
+
+async def test_a_check_without_a_result_is_not_ok_until_it_is_removed():
+    world, leader = await together(CHECKED)
+    for gateway in world.gateways.values():
+        gateway.service = "unknown"
+    await world.round(leader, ticks=4)
+    word, text = said(world)
+    assert word == "DEGRADED" and "has no result on gw-a, gw-b" in text
+    leader.offer(group(), WEB)
+    await world.round(leader, ticks=4)
+    assert said(world)[0] == "OK"
+
+
+async def test_broken_ipv6_moves_only_the_pools_that_use_it():
+    world, leader = await together(DUAL, MAIL)
+    world.gateways["gw-a"].ipv6 = False
+    await world.round(leader, ticks=8)
+    assert (world.state(), world.state("mail")) == (("ActiveHealthy", "gw-b"), ("ActiveHealthy", "gw-a"))
+    assert not conditions(world, "mail")
+    word, text = said(world)
+    assert word == "DEGRADED" and "2 of 2 pools served" in text and "gw-a is not ready: IPv6 probes fail" in text
+
+
+async def test_ipv6_broken_everywhere_leaves_the_ipv4_half_its_failover():
+    world, leader = await together(DUAL)
+    for gateway in world.gateways.values():
+        gateway.ipv6 = False
+    await world.round(leader, ticks=8)
+    assert world.state() == ("ActiveHealthy", "gw-a")
+    assert conditions(world) == {"FamilyDown"} and said(world)[0] == "OUTAGE"
+    world.power_cut("gw-a")
+    await world.round(leader, ticks=8)
+    assert world.state() == ("ActiveHealthy", "gw-b")
+
+
+@pytest.mark.parametrize(("feature", "standby"), [("conntrack-sync", "gw-b"), ("", None), ("of-a-later-version", None)])
+async def test_a_missing_feature_takes_readiness_only_from_pools_that_use_it(feature, standby):
+    world, leader = await together(replace(WEB, session_addresses=("10.10.0.200",)), MAIL)
+    world.lan["gw-b"] = NodeReport("i-gw-b", False, (Precondition("connections", False, "why", feature),))
+    await world.round(leader, ticks=4)
+    assert (world.machine().standby, world.machine("mail").standby) == (None, standby)
+
+
+async def test_a_lost_fabric_does_not_move_a_pool_without_tenants():
+    world, leader = await together(WEB)
+    world.lan["gw-a"] = NodeReport("i-gw-a", True, lacking=("no fabric",), lacking_features={"no fabric": "egress"})
+    await world.round(leader, ticks=8)
+    assert world.state() == ("ActiveHealthy", "gw-a") and "no fabric" in said(world)[1]
+
+
+async def test_a_silent_edge_is_an_outage_once_the_owner_confirms_it():
+    world, leader = await together(WEB)
+    world.edges["edge-1"].reachable = False
+    assert said(world)[0] == "DEGRADED", "only its agent is known to be gone"
+    world.lan["gw-a"] = NodeReport("i-gw-a", True, silent_edges=("edge-1",))
+    await world.round(leader, ticks=8)
+    word, text = said(world)
+    assert word == "OUTAGE" and "0 of 1 pools served" in text and "EdgeDown: edge-1" in text
+    assert "EdgeDown" in conditions(world)
+    world.power_cut("gw-a")
+    word, text = said(world)
+    assert word == "UNKNOWN" and "0 of 1 pools served" in text
+
+
+@pytest.mark.parametrize(("host", "certain", "served"), [("gw-a", True, 1), ("gw-a", False, 2), ("gw-b", True, 2)])
+async def test_a_forward_path_fault_is_named_and_moves_nothing(host, certain, served):
+    world, leader = await together(WEB, MAIL)
+    fault = PathFault("dropped", "chain FORWARD drops it", ("192.0.2.10/32",), certain)
+    world.lan[host] = NodeReport(f"i-{host}", True, faults=(fault,))
+    await world.round(leader, ticks=40)
+    word, text = said(world)
+    assert word != "OK" and f"{served} of 2 pools served" in text and f"{host}: chain FORWARD drops it" in text
+    assert world.state() == ("ActiveHealthy", "gw-a")
+
+
+async def test_two_gateways_that_do_not_reach_each_other_are_not_ok():
+    world, _ = await together(WEB)
+    world.lan = {name: NodeReport(f"i-{name}", True, lan_targets=1) for name in world.gateways}
+    word, text = said(world)
+    assert word == "DEGRADED" and "gateway gw-a: no host on its LAN answers" in text
+
+
+@pytest.mark.parametrize("owner_returns", [True, False])
+async def test_history_counts_a_move_out_of_stranded_and_no_recovery(owner_returns):
+    world, leader = await settled()
+    owner = world.state()[1]
+    for name in world.gateways:
+        world.power_cut(name)
+    await world.round(leader, ticks=4)
+    assert world.state() == ("Stranded", owner)
+    world.power_on(owner if owner_returns else other(owner))
+    await world.round(leader, ticks=20)
+    assert moves(world) == ([] if owner_returns else [f"{owner} -> {other(owner)}"])
+
+
+async def test_a_standby_that_blocks_the_pool_is_passed_over():
+    names = ("gw-a", "gw-b", "gw-c")
+    world, leader = await settled(group(*names), WEB, world=World(names))
+    owner, first = world.machine().owner, world.machine().standby
+    (third,) = set(names) - {owner, first}
+    world.lan[first] = NodeReport(f"i-{first}", True, faults=(PathFault("dropped", "by chain FORWARD"),))
+    await world.round(leader, ticks=4)
+    assert world.machine().standby == third
+    world.power_cut(owner)
+    await world.round(leader, ticks=8)
+    assert world.state() == ("ActiveHealthy", third) and world.machine().standby is None
+
+
+@pytest.mark.parametrize("standby", ["failing", "drained"])
+async def test_working_ipv4_is_not_given_up_for_a_gateway_that_is_no_standby(standby):
+    world, leader = await together(replace(DUAL, health_check=CHECKED.health_check))
+    if standby == "drained":
+        world.ask("gateway-drain", "gw-b")
+    else:
+        world.gateways["gw-b"].service = "failing"
+    await world.round(leader, ticks=4)
+    world.gateways["gw-a"].ipv6 = False
+    await world.round(leader, ticks=8)
+    assert world.state() == ("ActiveHealthy", "gw-a") and "FamilyDown" in conditions(world)
+
+
+async def test_a_dead_service_moves_to_a_degraded_standby_on_which_it_works():
+    world, leader = await together(CHECKED)
+    world.gateways["gw-a"].service, world.gateways["gw-b"].large = "failing", False
+    await world.round(leader, ticks=40)
+    assert world.state() == ("ActiveHealthy", "gw-b") and said(world)[0] == "DEGRADED"
+
+
+@pytest.mark.parametrize(
+    ("fields", "word", "reason"),
+    [
+        ({"port_mappings": (PortMapping("", "tcp", 80, 80, "192.0.2.10"),)}, "OUTAGE", "upgrade its agent"),
+        ({"proxy_neighbors": True}, "OUTAGE", "upgrade its agent"),
+        ({"forwards": (Forward("192.0.2.10", "tcp", 80, 80, "", 80),)}, "DEGRADED", "has no result on gw-"),
+    ],
+)
+async def test_agents_that_ignore_port_forwarding_are_not_ok(fields, word, reason):
+    """The model's agents know none of these fields, like older ones, and their `healthCheck` passes."""
+    world, _ = await settled(group(), replace(CHECKED, **fields))
+    found, text = said(world)
+    assert found == word and reason in text

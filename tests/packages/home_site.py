@@ -1,0 +1,200 @@
+"""A rented server, and two gateways at home, as Debian hosts with systemd and ufw.
+
+    client -- internet -- server
+                 |  40 ms RTT
+               router (NAT) -- LAN: gw-a, gw-b, service
+
+Each host has one interface. There is no management network.
+"""
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from bgplb_lab.control import wait_for
+from bgplb_lab.errors import TimedOut
+from bgplb_lab.guest import link_emulator
+
+from tests.packages.built import debian
+from tests.pinned import MAKING_S, outside_time_limit
+from tests.trust.small_internet import MASQUERADE, Holder, wire
+from tests.trust.systemd_machine import SystemdMachine
+from tests.wiring.box import need
+
+SERVER, GATEWAYS = "server", ("gw-a", "gw-b")
+PUBLIC, PRIVATE, CLIENT, SERVICE = "203.0.113.10", "10.0.0.4", "198.51.100.2", "192.168.1.20"
+RTT_MS = 40
+ONE_TO_ONE_NAT = f"""table ip nat {{
+  chain in {{ type nat hook prerouting priority -100; ip daddr {PUBLIC} dnat to {PRIVATE}; }}
+  chain out {{ type nat hook postrouting priority 100; oifname != "cloud" ip saddr {PRIVATE} snat to {PUBLIC}; }}
+}}"""
+GREET = """
+import contextlib, socket, sys
+server = socket.create_server(("", int(sys.argv[2])), backlog=1024)
+while True:
+    with contextlib.suppress(OSError):
+        connection, (source, _) = server.accept()
+        with connection:
+            connection.sendall(f"{sys.argv[1]} {source}".encode())
+"""
+FETCH = """
+import contextlib, socket, sys
+with contextlib.suppress(OSError):
+    print(socket.create_connection((sys.argv[1], int(sys.argv[2])), 2).recv(100).decode())
+"""
+
+
+def download(system: str, folder: Path, *names: str) -> list[Path]:
+    """Download Debian packages, with the dependencies that the root file system `system` lacks."""
+    (folder / "partial").mkdir(parents=True)
+    settings = {
+        "Dir": system,
+        "Dir::State::status": f"{system}/var/lib/dpkg/status",
+        "Dir::Cache": folder,
+        "Dir::Cache::archives": folder,
+        "Debug::NoLocking": 1,
+        "APT::Install-Recommends": 0,
+        "APT::Sandbox::User": "root",
+    }
+    options = [f"-o{key}={value}" for key, value in settings.items()]
+    with outside_time_limit():
+        subprocess.run(["apt-get", *options, "install", "-qq", "--download-only", *names], timeout=MAKING_S, check=True)
+    return sorted(folder.glob("*.deb"))
+
+
+class HomeSite(ExitStack):
+    """The hosts, without bgplb. ufw admits only port 22, and the service listens on TCP port 443.
+
+    `system`: a Debian root file system. `behind_nat`: the server has the address PRIVATE, behind 1:1 NAT.
+    `tools`: more Debian packages for each host.
+    """
+
+    def __init__(self, folder: Path, system: str = "", behind_nat: bool = False, tools: Iterable[str] = ()) -> None:
+        super().__init__()
+        need("nft", "sysctl", "apt-get")
+        self.folder, self.system, self.tools = folder, system or debian(), ("ufw", *tools)
+        self.hosts: dict[str, SystemdMachine] = {}
+        self.addresses: dict[str, str] = {}
+        self._archives = download(self.system, folder / "archives", *self.tools)
+        try:
+            self._build_network(behind_nat)
+            server = PRIVATE if behind_nat else PUBLIC
+            self.add_hosts({SERVER: server, "gw-a": "192.168.1.11", "gw-b": "192.168.1.12"})
+        except BaseException:
+            self.close()
+            raise
+
+    def __getitem__(self, name: str) -> SystemdMachine:
+        return self.hosts[name]
+
+    def _build_network(self, behind_nat: bool) -> None:
+        self.internet, self.router, self.client, self.service = (
+            self.enter_context(closing(Holder(name))) for name in ("internet", "router", "client", "service")
+        )
+        for router, bridge, address in (
+            (self.internet, "cloud", PRIVATE if behind_nat else PUBLIC),
+            (self.internet, "clients", CLIENT),
+            (self.router, "lan", SERVICE),
+        ):
+            router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+            # Without an address of its own, a bridge changes it as ports come and go.
+            ip(router, f"link add {bridge} up address 02:00:00:00:00:01 type bridge forward_delay 0")
+            ip(router, f"address add {first_hop(address)}/24 dev {bridge}", "link set lo up")
+        # The emulator creates both taps; one then becomes the router's uplink.
+        self._start(self.internet, link_emulator.__file__, str(RTT_MS), "0", "0", "0", "home", "far")
+        wait_for("the link emulator", lambda: "far:" in self.internet.run("ip", "link") or None, 20)
+        ip(self.internet, f"link set far netns {self.router.pid} name out")
+        for router, device, address in ((self.internet, "home", "100.64.0.1"), (self.router, "out", "100.64.0.2")):
+            ip(router, f"link set {device} addrgenmode none", f"link set {device} up")
+            ip(router, f"address add {address}/30 dev {device}")
+        ip(self.router, "route add default via 100.64.0.1")
+        self.router.run("nft", MASQUERADE)
+        if behind_nat:
+            self.internet.run("nft", ONE_TO_ONE_NAT)
+        self._connect(self.client, CLIENT)
+        self._connect(self.service, SERVICE)
+        self.listen(self.service, 443)
+
+    def _switch(self, address: str) -> tuple[Holder, str]:
+        if first_hop(address) == first_hop(SERVICE):
+            return self.router, "lan"
+        return self.internet, "clients" if address == CLIENT else "cloud"
+
+    def _connect(self, host: Holder | SystemdMachine, address: str) -> None:
+        router, bridge = self._switch(address)
+        wire(host, "eth0", router, host.name)
+        ip(router, f"link set {host.name} master {bridge}")
+        mac = "02:00:" + ":".join(f"{int(part):02x}" for part in address.split("."))
+        ip(host, "link set lo up", f"link set eth0 address {mac}", f"address add {address}/24 dev eth0")
+        ip(host, f"route add default via {first_hop(address)}")
+
+    def _start(self, host: Holder | SystemdMachine, *arguments: str) -> None:
+        command = ["nsenter", f"--target={host.pid}", "--net", sys.executable, "-I", "-S", *arguments]
+        self.callback(self.enter_context(subprocess.Popen(command)).kill)
+
+    def add_hosts(self, addresses: dict[str, str]) -> None:
+        """Boot hosts, each on the home LAN or in the server's subnet."""
+        self.addresses |= addresses
+        for name, address in addresses.items():
+            self.hosts[name] = self.enter_context(closing(SystemdMachine(self.folder, name, self.system)))
+            self._connect(self[name], address)
+        self.in_parallel(self._prepare, addresses)
+
+    def _prepare(self, host: SystemdMachine) -> None:
+        host.receive(self._archives, "/var/cache/apt/archives")
+        host.run("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "--no-install-recommends", *self.tools)
+        host.type("ufw allow 22/tcp; ufw --force enable")
+
+    def in_parallel(self, action: Callable[[SystemdMachine], object], names: Iterable[str] = ()) -> None:
+        """Apply `action` to the named hosts, or to all."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(action, [self[name] for name in names or self.hosts]))
+
+    def power_off(self, name: str) -> None:
+        """Cut a host's power. Its link goes first, so that peers see no connection close."""
+        router, _ = self._switch(self.addresses[name])
+        ip(router, f"link delete {name}")
+        self[name].power_off()
+
+    def power_on(self, name: str) -> None:
+        """Boot a host with its files, a new network stack and its enabled services."""
+        self[name].power_on()
+        self._connect(self[name], self.addresses[name])
+        self[name].run("systemctl", "start", "--no-block", "multi-user.target")
+
+    def listen(self, host: Holder | SystemdMachine, port: int) -> None:
+        """Start a TCP service that answers with its host's name and the client's address."""
+        self._start(host, "-c", GREET, host.name, str(port))
+        wait_for(f"port {port}", lambda: host.run("ss", "-Hltn", f"sport = {port}") or None, 20)
+
+    def fetch(self, port: int = 443) -> list[str]:
+        """Connect from the client to the public address. Returns [answering host, source that it saw], or []."""
+        return self.client.run(sys.executable, "-I", "-S", "-c", FETCH, PUBLIC, str(port)).split()
+
+    def wait(self, condition: Callable[[], object], what: str, within_s: float = 60) -> float:
+        """Poll until `condition` holds, and return the seconds that took. A timeout reports each host's state."""
+        began = time.monotonic()
+        try:
+            wait_for(what, lambda: condition() or None, within_s, every_s=0.2)
+        except TimedOut as error:
+            raise AssertionError(f"{error}\n{self.diagnosis()}") from error
+        return time.monotonic() - began
+
+    def diagnosis(self) -> str:
+        """The status and the recent journal of each running host."""
+        script = "exec 2>&1; bgplb status -o wide; systemctl --failed -q; journalctl -n 30 -o cat | cut -c -300"
+        running = (host for host in self.hosts.values() if host.pid)
+        return "\n".join(f"--- {host.name}\n{host.ask('sh', '-c', script).stdout}" for host in running)
+
+
+def first_hop(address: str) -> str:
+    return address.rpartition(".")[0] + ".1"
+
+
+def ip(host: Holder | SystemdMachine, *commands: str) -> None:
+    for command in commands:
+        host.run("ip", *command.split())

@@ -1,0 +1,67 @@
+"""Plays the README's install section on a HomeSite."""
+
+import json
+import re
+import time
+from typing import Any
+
+from tests.docs.pages import read_page
+from tests.packages.built import packages
+from tests.packages.home_site import GATEWAYS, SERVER, HomeSite
+from tests.trust.systemd_machine import SystemdMachine
+
+INSTALL, COMMANDS = (
+    re.findall(r"^([\w-]+)# +(.*?)(?: +# .*)?$", block, re.MULTILINE)
+    for block in read_page("README.md").section("Install").blocks("console")
+)
+"""Pairs of host and command."""
+PRINTED_JOIN = "bgplb join SERVER --token TOKEN"
+
+
+def join_command(output: str) -> str:
+    """The command that `bgplb init` or `bgplb token create` printed."""
+    (command,) = re.findall(r"^\s*(bgplb join \S+ --token \S+)", output, re.MULTILINE)
+    return command
+
+
+class QuickStart(HomeSite):
+    """A site that prints each command with its output and duration."""
+
+    join = ""
+
+    def install_packages(self) -> None:
+        built = packages()[0].parent
+
+        def install(host: SystemdMachine) -> None:
+            kind = "gateway" if host.name in GATEWAYS else "server"
+            host.receive((built / kind).glob("*.deb"), f"/root/{kind}")
+            host.type(dict(INSTALL)[host.name if host.name in GATEWAYS else SERVER])
+
+        self.in_parallel(install)
+
+    def enter(self, host: str, command: str, exit_code: int = 0) -> str:
+        """Run a command and return all its output. PRINTED_JOIN in it stands for what `bgplb init` printed."""
+        began = time.monotonic()
+        done = self[host].ask("sh", "-ec", f"exec 2>&1; cd; {command.replace(PRINTED_JOIN, self.join)}")
+        print(f"{host}# {command}\n{done.stdout}[{time.monotonic() - began:.1f} s]", flush=True)
+        assert done.returncode == exit_code, f"{command}\n{done.stdout}\n{self.diagnosis()}"
+        if command.startswith("bgplb init") and exit_code == 0:
+            self.join = join_command(done.stdout)
+        return done.stdout
+
+    def play(self, commands: list[tuple[str, str]] = COMMANDS) -> str:
+        """Run the README's commands, and return the output of the last."""
+        return [self.enter(host, command) for host, command in commands][-1]
+
+    def status(self) -> dict[str, Any]:
+        return json.loads(self[SERVER].ask("bgplb", "status", "-o", "json").stdout)
+
+    def owner(self) -> str:
+        return self.status()["pools"][0]["owner"]
+
+    def served(self) -> bool:
+        """Whether the client outside gets an answer from the service on the LAN."""
+        return self.fetch()[:1] == ["service"]
+
+    def wait_healthy(self) -> None:
+        self.enter(SERVER, "bgplb status --wait 100")

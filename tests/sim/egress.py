@@ -1,0 +1,163 @@
+"""Egress in the simulation: compute nodes, NetworkGateways and policies, and the faults that concern them."""
+
+import json
+from dataclasses import replace
+
+from dataplane.model import Link
+from fsm.records import EgressPolicySpec, NetworkGatewaySpec
+from orchestrator.agents.node.egress_state import EgressState, Outside, kernel_state
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.wiring import agents
+from tests.agents.test_egress import ORDER
+from tests.sim.egress_judge import EgressJudge
+from tests.sim.faults import Scene
+from tests.sim.hosts import GatewayHost
+from tests.sim.installation import Installation, pool
+
+TENANTS = (1, 2, 3)
+"""Tenant N has the policy team.pN, the VPC vpc-N, the VRF vrfN and the table 1000 + N."""
+
+
+def network_gateway(number):
+    return NetworkGatewaySpec(f"ngw-{number}", f"p{number}", f"2001:db8:50a{number}::/48", (f"100.64.{number}.0/24",))
+
+
+def policy(tenant):
+    return EgressPolicySpec(f"team.p{tenant}", f"vpc-{tenant}", "lan")
+
+
+class FabricHost(GatewayHost):
+    """A gateway or, with `attached` tenants, a compute node. Its agent reloads a real configuration file."""
+
+    def __init__(self, world, name, lan, attached=()):
+        self.attached = set(attached)
+        super().__init__(world, name, lan)
+
+    def config(self, tenants):
+        networks = [
+            {"vpc": f"vpc-{n}", "name": "lan", "interface": f"tenant{n}", "vrf": f"vrf{n}", "table": 1000 + n}
+            for n in sorted(tenants)
+        ]
+        fabric = {"interface": "fab0", "router": "2001:db8:f0::1", "segments": "2001:db8:5000::/36", "mtu": 1600}
+        fabric |= {"locator": f"2001:db8:50{self.lan_address[-2:]}::/48", "tenants": networks}
+        return self.settings() | {"lan": {"address": self.lan_address}, "egress": fabric}
+
+    def boot(self):
+        super().boot()
+        self.kernel.add(links=[Link("fab0", "veth", 1600)])
+        for tenant in TENANTS:
+            self.kernel.add(links=[Link(f"tenant{tenant}", "veth", 1500, master=f"vrf{tenant}")])
+            self.add_vrf(tenant)
+        egress = NodeAgentConfig.model_validate(self.config(TENANTS)).egress
+        names = kernel_state(egress, EgressState({"any": ORDER}), Outside(1, ("tunnel",))).sysctls
+        state = self.kernel.state
+        self.kernel.kernel.state = replace(state, sysctls=dict.fromkeys(names, "0") | state.sysctls)
+
+    def add_vrf(self, tenant):
+        self.kernel.add(links=[Link(f"vrf{tenant}", "vrf", 65575, vrf_table=1000 + tenant)])
+
+    def write_config(self):
+        self.folder.mkdir(parents=True, exist_ok=True)
+        (self.folder / "node-agent.yaml").write_text(json.dumps(self.config(self.attached)))
+
+    async def main(self):
+        self.write_config()
+        config = NodeAgentConfig.model_validate(self.config(self.attached))
+        return await agents.node_main(config, self.folder / "node-agent.yaml")
+
+
+class EgressInstallation(Installation):
+    """Two pools of one address each. At the start only the first has a NetworkGateway."""
+
+    GATEWAY, JUDGE = FabricHost, EgressJudge
+
+    def __init__(self, seed, folder, **size):
+        self.network_gateways = {1: network_gateway(1)}
+        self.policies = {tenant: policy(tenant) for tenant in TENANTS}
+        super().__init__(seed, folder, **size)
+        self.nodes = {f"node-{n}": FabricHost(self, f"node-{n}", f"10.10.0.{20 + n}", (n, 3)) for n in (1, 2)}
+        self.change({f"p{n}": pool(f"p{n}", f"{self.PUBLIC}{n}/32") for n in (1, 2)})
+
+    @property
+    def hosts(self):
+        return super().hosts | self.nodes
+
+    def publish(self):
+        super().publish()
+        gateways = tuple(self.network_gateways.values())
+        locators = {gateway.pool: gateway.locator for gateway in gateways}
+        pools = tuple(replace(each, locator=locators.get(each.name, "")) for each in self.manifests.pools)
+        policies = tuple(self.policies.values())
+        self.manifests = replace(self.manifests, pools=pools, network_gateways=gateways, egress_policies=policies)
+
+
+def _node(scene: Scene) -> FabricHost:
+    return scene.world.nodes[scene.whom or scene.random.choice(list(scene.world.nodes))]
+
+
+def _tenant(scene: Scene) -> int:
+    return 1 if scene.whom else scene.random.choice(TENANTS)
+
+
+def _toggle(world, manifests, number, make) -> None:
+    if manifests.pop(number, None) is None:
+        manifests[number] = make(number)
+    world.publish()
+
+
+def toggle_policy(scene: Scene) -> None:
+    _toggle(scene.world, scene.world.policies, _tenant(scene), policy)
+
+
+def toggle_network_gateway(scene: Scene) -> None:
+    _toggle(scene.world, scene.world.network_gateways, scene.random.choice((1, 2)), network_gateway)
+
+
+def add_network_gateway(scene: Scene) -> None:
+    scene.world.network_gateways[2] = network_gateway(2)
+    scene.world.publish()
+
+
+def reassign(scene: Scene) -> None:
+    add_network_gateway(scene)
+    name, target = policy(_tenant(scene)).name, f"ngw-{scene.random.choice((1, 2, 2))}"
+    scene.for_s(0.5, 3.0, lambda: scene.world.ask("egress-reassign", name, target))
+
+
+def toggle_attachment(scene: Scene) -> None:
+    node = _node(scene)
+    node.attached ^= {_tenant(scene)}
+    node.write_config()
+
+
+def delete_vrf(scene: Scene) -> None:
+    node, tenant = _node(scene), _tenant(scene)
+    node.kernel.kernel._delete_link(f"vrf{tenant}")
+    scene.for_s(6.0, 9.0, lambda: node.add_vrf(tenant))
+
+
+def kill_compute_agent(scene: Scene) -> None:
+    node = _node(scene)
+    node.kill()
+    scene.for_s(2.0, 8.0, node.start)
+
+
+def reboot_compute_node(scene: Scene) -> None:
+    node = _node(scene)
+    node.cut_power()
+    scene.for_s(1.0, 8.0, node.power_on)
+
+
+def partition_compute_node(scene: Scene) -> None:
+    line = _node(scene).line
+    line.cut = True
+    scene.for_s(1.0, 8.0, lambda: setattr(line, "cut", False))
+
+
+EGRESS_STEPS = {
+    step.__name__: step
+    for step in (
+        toggle_policy, toggle_network_gateway, add_network_gateway, reassign, toggle_attachment, delete_vrf,
+        kill_compute_agent, reboot_compute_node, partition_compute_node,
+    )
+}  # fmt: skip

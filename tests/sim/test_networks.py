@@ -1,0 +1,14 @@
+"""On virtual time: latency, congestion and shared outages move no pool, and real failures move it exactly once."""
+
+import pytest
+
+from tests.sim.batches import run
+from tests.sim.networks import CASES, RTTS_MS
+
+
+@pytest.mark.many
+@pytest.mark.parametrize("case", CASES)
+def test_the_pool_moves_only_when_its_owner_fails(case):
+    answer = run("--network", case, "--seeds", str(len(RTTS_MS)))
+    assert answer.returncode == 0, answer.stdout + answer.stderr
+    assert f"{len(RTTS_MS)} seeds, findings {{}}" in answer.stdout

@@ -1,0 +1,176 @@
+"""The life cycle of a site made by `init` and `join`, on systemd hosts without bgplb's packages.
+
+tests/packages plays the five commands from the packages; tests/contract/auth/test_join.py covers the protocol.
+"""
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from orchestrator.cli.environment import Exit
+from tests.trust.small_internet import Holder
+from tests.trust.systemd_machine import SystemdMachine
+
+pytestmark = [pytest.mark.chaos, pytest.mark.timeout(600)]
+ADDRESSES = {"server": "10.0.0.4", "gw-a": "192.168.1.11", "gw-b": "192.168.1.12"}
+PUBLIC, NAME = "203.0.113.10", "edge.example.net"
+NAT = f"""table ip nat {{
+  chain in {{ type nat hook prerouting priority -100; iifname "lan" ip daddr {PUBLIC} dnat to 10.0.0.4; }}
+}}"""
+FIREWALL = """table inet filter {
+  chain input { type filter hook input priority 0; policy drop
+    iifname "lo" accept; ct state established,related accept; meta l4proto icmp accept; }
+  chain forward { type filter hook forward priority 0; policy drop; }
+}"""
+POOL = """apiVersion: networking.example.net/v1alpha1
+kind: EIPPool
+metadata: {name: web}
+spec: {aggregate: 192.0.2.0/24, addresses: [192.0.2.0/26], gatewayRef: default}
+"""
+GROUP = """apiVersion: networking.example.net/v1alpha1
+kind: EdgeGateway
+metadata: {name: default}
+spec:
+  edges: [{name: server, endpoint: 203.0.113.10, asn: 64512}]
+  gateways: [gw-a]
+  gatewayASN: 64513
+  failover: {profile: wan}
+"""
+FOOTPRINT = """find /etc/bgplb /etc/systemd/system /var/lib/bgplb* /var/lib/etcd/bgplb* ! -type d 2>/dev/null |
+    grep -v manifests.old | sort; nft list ruleset; ip -brief link; ip rule; pgrep -l 'bgplb|bird|wireguard' || true"""
+
+
+class Host(SystemdMachine):
+    """A host that keeps the output of its bgplb commands."""
+
+    output = ""
+
+    def bgplb(self, line: str, code: int = 0) -> str:
+        done = self.ask("bgplb", *shlex.split(line))
+        text = done.stdout + done.stderr
+        self.output += text
+        print(f"{self.name}$ bgplb {line}\n{text}", flush=True)
+        assert done.returncode == code, text + self.type("journalctl -o cat | grep -vi bird | tail -n 40")
+        return text
+
+    def kill_at(self, line: str, file: str) -> None:
+        """Run a command, and kill it as soon as it has created `file`."""
+        self.type(f"bgplb {line} & while kill -0 $! && ! test -e {file}; do sleep 0.01; done; kill -9 $!")
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[dict[str, Host]]:
+    """A server that is behind 1:1 NAT and has a DNS name, and two hosts on a LAN."""
+    with ExitStack() as stack:
+        router = stack.enter_context(closing(Holder("router")))
+        router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+        router.run("nft", NAT)
+        for bridge, address in (("cloud", "10.0.0.1"), ("lan", "192.168.1.1")):
+            router.run("sh", "-ec", f"ip link add {bridge} up type bridge; ip address add {address}/24 dev {bridge}")
+        found = {name: stack.enter_context(closing(Host(tmp_path, name))) for name in ADDRESSES}
+        for name, host in found.items():
+            bridge, address = "cloud" if name == "server" else "lan", ADDRESSES[name]
+            router.run(*f"ip link add {name} up master {bridge} type veth peer name eth0 netns {host.pid}".split())
+            host.type(f"""ip link set lo up; ip link set eth0 up; ip address add {address}/24 dev eth0
+                ip route add default via {address.rpartition(".")[0]}.1; echo {PUBLIC} {NAME} >> /etc/hosts
+                mkdir /var/upper /var/scratch  # doctor rejects state on a tmpfs
+                mount -t overlay -o lowerdir=/var/lib,upperdir=/var/upper,workdir=/var/scratch disk /var/lib
+                install -d -o etcd /var/lib/etcd""")
+        yield found
+
+
+def join_line(output: str) -> str:
+    (line,) = re.findall(r"(?m)^ *bgplb (join \S+ --token \S+)", output)
+    return str(line)
+
+
+def owner(server: Host) -> str:
+    return str(json.loads(server.ask("bgplb", "status", "-o", "json").stdout)["pools"][0]["owner"])
+
+
+def test_interrupt_repeat_renew_remove_and_reset(hosts: dict[str, Host]) -> None:
+    server, first, second = hosts.values()
+    for host in hosts.values():
+        host.run("nft", FIREWALL)
+    pristine = {name: host.type(FOOTPRINT) for name, host in hosts.items()}
+
+    server.kill_at(f"init --address {NAME}", "/etc/bgplb/ca.pem")
+    assert "tcp dport 2379 accept" in server.bgplb(f"init --address {NAME}")
+    started = [server.main_pid(unit) for unit in ("etcd", "bgplb-orchestrator", "bgplb-edge-agent")]
+    join = join_line(server.bgplb("init --open-firewall")) + " --open-firewall"
+    server.type(f"nft delete table inet filter; nft '{FIREWALL}'")  # as after a reboot
+    server.type("systemctl is-enabled bgplb-firewall; systemctl start bgplb-firewall")
+    first.kill_at(join, "/etc/bgplb/membership.yaml")
+    assert "LAN address 192.168.1.11, ping targets 192.168.1.1" in first.bgplb(join)
+    second.bgplb(join)
+    agent = first.main_pid("bgplb-node-agent")
+    assert "1 file installed" in first.bgplb(f"join {NAME}"), "only the certificate is new"
+    server.write("/etc/bgplb/manifests/web.yaml", POOL)
+    server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
+
+    for host, name in ((server, "etcd-server"), (first, "bgplb-node-gw-a")):
+        before = host.read(f"/etc/bgplb/{name}.pem")
+        host.type("""systemctl is-active bgplb-renew.timer
+            sed -i 's/ renew$/ renew --force/' /etc/systemd/system/bgplb-renew.service; systemctl daemon-reload
+            systemctl start bgplb-renew || { journalctl -u bgplb-renew; false; }""")
+        assert host.read(f"/etc/bgplb/{name}.pem") != before
+    served = server.type("openssl s_client -connect 10.0.0.4:2379 </dev/null || true")
+    assert server.read("/etc/bgplb/etcd-server.pem") in served
+    assert started == [server.main_pid(unit) for unit in ("etcd", "bgplb-orchestrator", "bgplb-edge-agent")]
+    assert agent == first.main_pid("bgplb-node-agent")
+    server.bgplb("site apply /etc/bgplb/site/site.yaml")
+    keys = [line for host in hosts.values() for line in host.type("find /etc/bgplb -name '*.key' | xargs cat").split()]
+
+    removed = hosts[owner(server)]
+    other = second if removed is first else first
+    server.bgplb(f"gateway remove {removed.name}")
+    server.wait(lambda: f"bgplb:{removed.name}" not in server.run("ip", "link"), "the tunnel's removal")
+    assert "was removed" in removed.bgplb("renew --force", Exit.REFUSED)
+    assert "no other gateway is ready" in server.bgplb(f"gateway remove {other.name}", Exit.REFUSED)
+    server.bgplb(f"gateway remove {other.name} --force")
+    server.wait(lambda: "OUTAGE" in server.ask("bgplb", "status").stdout, "the outage in status")
+    removed.bgplb("reset --yes")
+    removed.bgplb(f"{join} --name {other.name}")
+    server.wait(lambda: "1 of 1 pools served" in server.ask("bgplb", "status").stdout, "a served pool", 90)
+    server.wait(lambda: server.property("bgplb-join", "ActiveState") == "inactive", "the endpoint's exit", 60)
+
+    assert "confirm with --yes" in server.type("bgplb reset </dev/null 2>&1 || true")
+    for name, host in hosts.items():
+        host.bgplb("reset --yes")
+        assert host.type(FOOTPRINT) == pristine[name]
+        journal = host.run("journalctl", "-o", "cat")
+        assert not any(line in host.output + journal for line in keys if len(line) > 40)
+        assert join.split()[3].split(".")[1] not in journal
+
+
+def test_init_leaves_a_used_etcd_alone(hosts: dict[str, Host]) -> None:
+    server = hosts["server"]
+    assert "10.0.0.4 is private" in server.bgplb("init", Exit.BAD_INPUT)
+    server.type("systemctl start etcd; etcdctl put mine precious")
+    pristine = server.type(FOOTPRINT)
+    assert "clients have stored data" in server.bgplb(f"init --address {PUBLIC}", Exit.REFUSED)
+    server.write("/etc/default/etcd", "ETCD_NAME=mine\n")
+    assert "/etc/default/etcd has settings" in server.bgplb(f"init --address {PUBLIC}", Exit.REFUSED)
+    assert "nothing to undo" in server.bgplb("reset --yes")
+    assert server.type(FOOTPRINT) == pristine
+    assert "precious" in server.type("etcdctl get mine")
+
+
+def test_a_site_file_may_put_the_orchestrator_on_a_gateway(hosts: dict[str, Host]) -> None:
+    shared, edge = hosts["gw-a"], hosts["server"]
+    host = "[{name: gw-a, address: 192.168.1.11}]"
+    shared.write("/root/site.yaml", f"{{orchestrators: {host}, gateways: {host}, edges: [server]}}")
+    shared.write("/root/manifests/all.yaml", f"{POOL}---\n{GROUP}")
+    shared.bgplb("site apply /root/site.yaml")
+    for each in (shared, edge):
+        each.type("cp -r /opt/bgplb/deploy/systemd/* /etc/systemd/system; systemctl daemon-reload; mkdir /etc/bgplb")
+        each.run("systemd-sysusers", "--inline", "u bgplb")
+        each.write("/root/own.yaml", shared.read(f"/root/machines/{each.name}.yaml"), 0o600)
+        each.bgplb("site join /root/own.yaml")
+    shared.wait(lambda: "1 of 1 pools served" in shared.ask("bgplb", "status").stdout, "a served pool", 90)
+    shared.type("systemctl stop bgplb-orchestrator; test -S /run/bgplb/bird.ctl")
