@@ -1,5 +1,6 @@
 """The order of the tests, and what is cleaned up after a run that could not do so itself."""
 
+import getpass
 import os
 import signal
 import subprocess
@@ -53,6 +54,8 @@ def suite(tmp_path: Path) -> Path:
 
 
 def start(suite: Path, *options: str) -> subprocess.Popen[str]:
+    """Start pytest on the suite. Without its own base folder, it would end by deleting those of earlier runs, which
+    takes minutes after system tests."""
     command = [
         sys.executable,
         "-m",
@@ -60,6 +63,7 @@ def start(suite: Path, *options: str) -> subprocess.Popen[str]:
         "-c",
         str(REPOSITORY / "pyproject.toml"),
         f"--rootdir={suite}",
+        f"--basetemp={suite}/temporary",
         "-o",
         f"pythonpath={suite}",
         *options,
@@ -168,6 +172,19 @@ def test_sigterm_during_a_finalizer_still_stops_a_parallel_run(suite: Path) -> N
     run = start(suite, "-n1", "-p", "terminate")
     output, _ = run.communicate(timeout=100)
     assert run.returncode == pytest.ExitCode.INTERRUPTED, output
+
+
+@pytest.mark.many
+def test_a_nested_run_does_not_spend_its_time_deleting_earlier_runs(
+    suite: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    earlier = suite / f"pytest-of-{getpass.getuser()}"
+    for number in range(4):
+        (earlier / f"pytest-{number}").mkdir(parents=True)
+    monkeypatch.setenv("PYTEST_DEBUG_TEMPROOT", str(suite))
+    (suite / "tests" / "test_x.py").write_text("def test_x(tmp_path):\n    pass\n")
+    assert "1 passed" in start(suite).communicate(timeout=100)[0]
+    assert sorted(path.name for path in earlier.iterdir()) == [f"pytest-{number}" for number in range(4)]
 
 
 STAMPED = """\
