@@ -1,6 +1,24 @@
 # The image built by `make image`, in a registry that the nodes can pull from.
 image: bgplb:0.1.0.dev0
 
+# The server, as HOST or HOST:PORT, and a cluster token. `bgplb init --kubernetes` prints both. The token is used once, so
+# it may expire afterwards.
+server: ""
+token: ""
+
+# The node agent and BIRD on the nodes labelled networking.example.net/gateway=true.
+gateways:
+  # Run them as a DaemonSet. null: only if `server` is set. false: they run on the hosts.
+  inPods: null
+  # etcd's URLs. Empty: port 2379 of `server`.
+  etcdEndpoints: []
+  # Merged into node-agent.yaml.
+  config: {}
+  resources:
+    requests: {cpu: 250m, memory: 150Mi}
+  tolerations: [{operator: Exists}]
+  priorityClassName: system-node-critical
+
 # Number of orchestrator pods: 3, which needs the Secret `orchestrators`, or 0 if they run outside the cluster.
 orchestrators: 3
 
