@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 from msgspec.json import Decoder
 
+from fsm.overlap import span
 from fsm.places import AgentPlace, DesiredPlace, MachinePlace, ObservedPlace, Place, SpecPlace
 from fsm.ports import Clock
 from orchestrator.config.orchestrator import Kubernetes
@@ -25,8 +26,9 @@ from orchestrator.kube import advertisements, egress_controller, patches, status
 from orchestrator.kube.allocation import BALANCERS, Allocation, Pools
 from orchestrator.kube.client import Api, ApiError
 from orchestrator.kube.egress_controller import Tenancy
+from orchestrator.kube.endpoints import Endpoint, Endpoints
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.informer import Followed
+from orchestrator.kube.informer import Followed, Key
 from orchestrator.kube.metallb_queue import MetalLBQueue
 from orchestrator.kube.node_lifecycle import ClusterNode, NodeLifecycle
 from orchestrator.kube.occupancy import occupancy
@@ -184,7 +186,8 @@ class Term:
             for each in advertisements.resources(controller.settings.metallb_namespace)
         ]
         self._nodes = Followed(api, NODES, Decoder(ClusterNode).decode, self._clock, self._node_changed)
-        self._lifecycle = NodeLifecycle(self._nodes.get)
+        self._endpoints = Endpoints(api, self._clock, self._endpoints_changed)
+        self._lifecycle = NodeLifecycle(self._nodes.get, endpoints=self._ready_endpoints)
         label = controller.settings.vpc_label_prefix
         self._egress = Tenancy(
             api,
@@ -209,7 +212,7 @@ class Term:
             and not (each.absent and each in (self._metallb, *self._advertisements))
             and not self._egress.absent(each)
         ]
-        errors += self._address_pools.errors().values()
+        errors += [*self._address_pools.errors().values(), self._endpoints.problem()]
         return tuple(f"Kubernetes: {text}" for text in dict.fromkeys([*errors, self._queue.trouble]) if text)
 
     async def run(self) -> None:
@@ -221,6 +224,7 @@ class Term:
             asyncio.create_task(self._queue.run(), name="status work queue"),
             asyncio.create_task(self._address_pools.queue.run(), name="MetalLB work queue"),
             asyncio.create_task(self._services.mirror.run(), name="Service work queue"),
+            asyncio.create_task(self._endpoints.followed.run(), name="endpointslices"),
             *(asyncio.create_task(each.run(), name=each.resource.plural) for each in self._informers),
         )
 
@@ -252,6 +256,20 @@ class Term:
             self._invalidate_intent()
         elif (before.spec, before.not_ready) != (now.spec, now.not_ready):
             self._wake.set()
+
+    def _endpoints_changed(self, key: Key) -> None:
+        service = self._services.followed.objects.get(key)
+        if service is not None and service.addresses:
+            self._wake.set()
+
+    def _ready_endpoints(self) -> list[Endpoint] | None:
+        """Return the ready endpoints of the Services that have an address of a pool, sorted; None while unknown."""
+        if not (self._endpoints.known and self._services.followed.synced):
+            return None
+        prefixes = (span(prefix) for pool in self._cache.pool_specs().values() for prefix in pool.addresses)
+        names = {name for prefix in prefixes for _, held in self._services.used.holders(prefix) for name in held}
+        keys = (name.partition("/")[::2] for name in names)
+        return sorted({each for key in keys for each in self._endpoints.of(key) if each.ready})
 
     def _addresses_changed(self, addresses: Iterable[str]) -> None:
         """Queue a status update for the EIPPools that contain `addresses`, which Services just gained or released."""
@@ -355,7 +373,7 @@ class Term:
         while True:
             before, available = (
                 available,
-                (metallb.known, not self._without_metallb()[0], self._services.followed.known),
+                (metallb.known, not self._without_metallb()[0], self._services.followed.synced, self._endpoints.known),
             )
             if available != before:
                 self._wake.set()
@@ -372,6 +390,7 @@ class Term:
             if self._lifecycle.tick(self._cache.groups().values(), self._clock.now(), not self._nodes.trouble):
                 self._wake.set()
             if accepted:
+                self._wake.set()
                 self._update_problems()
             if self._clock.now() - evaluated_s >= GATEWAYS_S:
                 evaluated_s = self._clock.now()

@@ -122,19 +122,23 @@ class Followed(Generic[T]):
         changed: Callable[[T | None, T | None], None],
         *,
         selector: str = "",
+        labels: str = "",
         quiet_s: float = QUIET_S,
     ) -> None:
         """Set up an informer for `resource` that calls `changed(old, new)` for each added, modified or deleted object.
 
-        `read` decodes an object or raises msgspec.MsgspecError. `selector` is a field selector.
+        `read` decodes an object or raises msgspec.MsgspecError. `selector` is a field selector, and `labels` a label
+        selector.
         """
         self.resource = resource
         self._api, self._clock, self._changed, self._quiet_s = api, clock, changed, quiet_s
-        self._selector = {"fieldSelector": selector} if selector else {}
+        self._selector = {key: text for key, text in (("fieldSelector", selector), ("labelSelector", labels)) if text}
         self._read = read
         self.objects: dict[Key, T] = {}
         self.known = False
         """Whether the initial list has completed."""
+        self.synced = False
+        """Whether `changed` has been called for every object of the initial list."""
         self.absent = False
         """Whether the server does not know the kind."""
         self.trouble = ""
@@ -206,6 +210,7 @@ class Followed(Generic[T]):
                 self._changed(before.get(key), now)
             if count % TOLD_AT_ONCE == TOLD_AT_ONCE - 1:
                 await self._clock.sleep(0)
+        self.synced = True
 
     async def _watch(self) -> None:
         """Apply Kubernetes watch events to the cache until the stream ends or an oversized event forces a relist."""

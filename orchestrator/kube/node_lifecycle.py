@@ -3,13 +3,14 @@
 The result is stored with the EdgeGateway's spec in etcd, so it stays as it is while the API server is unreachable.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import msgspec
 
 from fsm.records import EdgeGatewaySpec
 from orchestrator.intent.loader import Intent
+from orchestrator.kube.endpoints import Endpoint
 from orchestrator.kube.resources import GROUPS, Node
 
 EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
@@ -50,6 +51,8 @@ class NodeLifecycle:
     """Sets `cordoned` and `nodes_not_ready` in EdgeGateway specs. `node` looks up a cached Node by name."""
 
     node: Callable[[str], ClusterNode | None]
+    endpoints: Callable[[], Sequence[Endpoint] | None] = lambda: None
+    """Returns the ready endpoints of the Services that use pools, sorted; None while they are unknown."""
     _since_s: dict[str, float] = field(default_factory=dict)
     _overdue: frozenset[str] = frozenset()
 

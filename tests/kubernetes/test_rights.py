@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.kube.advertisements import resources
 from orchestrator.kube.identity import REQUESTS, SIGNER
-from orchestrator.kube.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES, SERVICES, Resource
+from orchestrator.kube.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES, SERVICES, SLICES, Resource
 from tests.kubernetes.cluster import ControlPlane
 
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
@@ -19,7 +19,9 @@ Calls = Mapping[tuple[Resource, str], Sequence[str]]
 LEADER: Calls = {
     **dict.fromkeys(((each, "") for each in (POOLS, GROUPS)), ("list", "watch", "patch")),
     **dict.fromkeys(((each, "") for each in (PEERS, ROUTES, METALLB)), ("list", "watch", "create", "patch", "delete")),
-    **dict.fromkeys(((each, "") for each in (NODES, SERVICES, *resources("metallb-system"))), ("list", "watch")),
+    **dict.fromkeys(
+        ((each, "") for each in (NODES, SERVICES, SLICES, *resources("metallb-system"))), ("list", "watch")
+    ),
     **dict.fromkeys(((each, "") for each in (EVENTS, replace(EVENTS, namespace="web"))), ("create",)),
     **dict.fromkeys(((each, "status") for each in (POOLS, GROUPS, PEERS, ROUTES, SERVICES)), ("patch",)),
 }

@@ -2271,6 +2271,8 @@ rules:
   - {apiGroups: [networking.example.net], resources: [networkgateways/status, networkegresspolicies/status], verbs: [patch]}
   # Node labels select gateways, namespace labels grant VPCs, and Services show which addresses are in use.
   - {apiGroups: [""], resources: [nodes, services, namespaces], verbs: [list, watch]}
+  # Pools follow the endpoints of Services with externalTrafficPolicy Local, and gateways check that they reach pods.
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   # For the Waiting condition and MetalLB's annotations. The status subresource cannot change ports or selectors.
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
   # Events are kept in the namespace of the object that they are about.
