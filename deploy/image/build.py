@@ -1,12 +1,14 @@
-"""Build the orchestrators' container image, without an engine, a registry or root: build/image.tar.
+"""Build the container image of orchestrators and gateways, without an engine, a registry or root.
 
-    python deploy/image/build.py
+    python deploy/image/build.py [FILE]
 
-The same packages and sources give the same digest. The SBOM is written to build/image.cdx.json.
+FILE is build/image.tar by default; the SBOM is written next to it, as image.cdx.json. The same packages and sources
+give the same digest. The layers of Debian's packages and of the Python libraries are cached.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import platform
 import sys
@@ -17,23 +19,51 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "setup"))
 
 import contents
 import oci
+from cache import Built, cached
 from contents import ROOT
 from steps import SetupError, say
 
 from orchestrator.version import RELEASE, build_version
 
 OUT = ROOT / "build" / "image.tar"
-LIST = ROOT / "build" / "image.cdx.json"
 CONFIG = {
     "Entrypoint": ["/usr/bin/bgplb"],
     "User": f"{contents.USER}:{contents.USER}",
     "WorkingDir": "/",
-    "Env": ["PATH=/usr/bin", "LANG=C.UTF-8"],
+    "Env": ["PATH=/usr/bin:/usr/sbin:/bin:/sbin", "LANG=C.UTF-8"],
     "Labels": {"org.opencontainers.image.version": build_version(ROOT)},
 }
 
 
-def build() -> None:
+def _system(folder: Path) -> Built:
+    say("image: Debian's packages")
+    root = folder / "system"
+    root.mkdir()
+    components = contents.debian(root, folder)
+    return oci.packed(root, contents.OWNED), components
+
+
+def _libraries(folder: Path) -> Built:
+    say("image: Python packages")
+    root = folder / "libraries"
+    contents.libraries(root / contents.PACKAGES)
+    return _python_layer(root)
+
+
+def _product(folder: Path) -> Built:
+    say("image: bgplb")
+    root = folder / "product"
+    contents.product(root / contents.PACKAGES, folder)
+    contents.command(root)
+    return _python_layer(root)
+
+
+def _python_layer(root: Path) -> Built:
+    contents.compile_in(root, str(contents.PACKAGES))
+    return oci.packed(root, contents.OWNED), list(contents.python_components(root))
+
+
+def build(out: Path) -> None:
     """Build the layers, least frequently changed first, and write the archive.
 
     Raises:
@@ -42,31 +72,26 @@ def build() -> None:
     contents.check_python()
     with tempfile.TemporaryDirectory(prefix="bgplb-image-") as name:
         folder = Path(name)
-        system, libraries, product = layers = [folder / each for each in ("system", "libraries", "product")]
-        for layer in layers:
-            layer.mkdir(mode=0o755)
-        say("image: Debian's packages")
-        contents.debian(system, folder)
-        say("image: Python packages")
-        contents.libraries(libraries / contents.PACKAGES)
-        contents.compile_in(libraries, str(contents.PACKAGES))
-        say("image: bgplb")
-        contents.product(product / contents.PACKAGES, folder)
-        contents.compile_in(product, str(contents.PACKAGES))
-        contents.command(product)
-        listed = contents.bill([libraries, product], folder / "archives")
-        LIST.write_text(listed)
-        say("image: packing")
-        digest = oci.write(OUT, f"bgplb:{RELEASE}", platform.machine(), CONFIG, layers, contents.OWNED)
-    size = OUT.stat().st_size / 2**20
-    say(f"image: {OUT.relative_to(ROOT)}, {size:.0f} MiB, {digest}; its packages are in {LIST.relative_to(ROOT)}")
+        built = [
+            cached("system", contents.debian_files(folder), lambda: _system(folder)),
+            cached("libraries", (ROOT / "requirements-run.lock").read_text(), lambda: _libraries(folder)),
+            _product(folder),
+        ]
+    listed = out.with_suffix(".cdx.json")
+    listed.write_text(contents.bill([component for _, components in built for component in components]))
+    digest = oci.write(out, f"bgplb:{RELEASE}", platform.machine(), CONFIG, [layer for layer, _ in built])
+    say(f"image: {out}, {out.stat().st_size / 2**20:.0f} MiB, {digest}; its packages are in {listed}")
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description="Build the container image.")
+    parser.add_argument("out", metavar="FILE", nargs="?", type=Path, default=OUT, help="default: build/image.tar")
+    target = parser.parse_args().out
     os.umask(0o022)
-    OUT.parent.mkdir(exist_ok=True)
+    for parent in (target.parent, contents.LOG.parent):
+        parent.mkdir(parents=True, exist_ok=True)
     try:
-        build()
+        build(target)
     except SetupError as problem:
         say(f"failed: {problem}", stream=sys.stderr)
         sys.exit(8)

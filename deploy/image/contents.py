@@ -22,10 +22,16 @@ from steps import SetupError, run_logged
 ROOT = Path(__file__).resolve().parents[2]
 LOG = ROOT / "build" / "contents.log"
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
-DEBIAN = ("base-files", f"python{PYTHON}-minimal", f"libpython{PYTHON}-stdlib", "libstdc++6")
+DEBIAN = (
+    *("base-files", f"python{PYTHON}-minimal", f"libpython{PYTHON}-stdlib", "libstdc++6"),
+    *("bird2", "nftables", "iproute2", "wireguard-go"),
+    "netbase",  # nft reads and prints protocol names by /etc/protocols
+)
 """Debian packages to include, along with their dependencies."""
-INSTALLERS = ("dpkg", "mawk", "tar")
-"""Dependencies that are dropped because only package installation needs them."""
+INSTALLERS = ("adduser", "awk", "debconf", "dpkg", "init-system-helpers", "libcap2-bin", "tar", "ucf")
+"""Dependencies that only package installation needs. apt is told that they are installed, so it fetches no shell."""
+PROGRAMS = (f"python{PYTHON}", "bird", "birdc", "nft", "ip", "wireguard-go")
+"""The programs that stay, with the files that they link to."""
 UNREAD = ("usr/share/man", "usr/share/info", "usr/share/locale", "usr/share/lintian", "usr/share/doc-base")
 PACKAGES = Path("usr/lib/python3/dist-packages")
 """The site-packages directory of Debian's Python."""
@@ -40,6 +46,9 @@ BUILD_ONLY = ("setuptools", "_distutils_hack", "distutils-precedence.pth", "pkg_
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input"]
 SOURCES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "fsm", "birdctl", "dataplane", "orchestrator")
 
+Component = dict[str, Any]
+"""A package, as CycloneDX describes it."""
+
 
 def check_python() -> None:
     """Raise SetupError unless the distribution has this Python version, which wheels and bytecode are built for."""
@@ -53,11 +62,12 @@ def check_python() -> None:
         )
 
 
-def debian(root: Path, folder: Path) -> None:
-    """Unpack the Debian packages into `root`. apt resolves and verifies them as if for an empty system."""
+def _apt_install(folder: Path) -> list[str]:
+    """The command that resolves `DEBIAN` as if for an empty system, with its files in `folder`."""
     archives, status = folder / "archives", folder / "status"
-    (archives / "partial").mkdir(parents=True)
-    status.touch()
+    (archives / "partial").mkdir(parents=True, exist_ok=True)
+    stanza = "Package: {}\nStatus: install ok installed\nVersion: 99:0\nArchitecture: all\nMulti-Arch: foreign\n\n"
+    status.write_text("".join(map(stanza.format, INSTALLERS)))
     settings = {
         "Dir::State::status": status,
         "Dir::Cache::archives": archives,
@@ -67,13 +77,21 @@ def debian(root: Path, folder: Path) -> None:
         "APT::Install-Recommends": "0",
         "APT::Sandbox::User": "root",
     }
-    options = [f"-o{key}={value}" for key, value in settings.items()]
-    run_logged(
-        ["apt-get", *options, "install", "-y", "--download-only", *DEBIAN], LOG, "cannot fetch Debian's packages"
-    )
-    for name in INSTALLERS:
-        for archive in archives.glob(f"{name}_*"):
-            archive.unlink()
+    return ["apt-get", *(f"-o{key}={value}" for key, value in settings.items()), "install", "-y", *DEBIAN]
+
+
+def debian_files(folder: Path) -> str:
+    """Return the name, size and hash of every package that `debian` would fetch. Needs no network."""
+    answer = subprocess.run([*_apt_install(folder), "-qq", "--print-uris"], capture_output=True, text=True, check=False)
+    if answer.returncode:
+        raise SetupError(f"cannot resolve Debian's packages: {answer.stderr.strip()}; run apt-get update")
+    return "\n".join(sorted(line.partition(" ")[2] for line in answer.stdout.splitlines()))
+
+
+def debian(root: Path, folder: Path) -> list[Component]:
+    """Unpack the Debian packages, which apt verifies, into `root` and list them. `folder` takes temporary files."""
+    archives = folder / "archives"
+    run_logged([*_apt_install(folder), "--download-only"], LOG, "cannot fetch Debian's packages")
     known = root / "var/lib/dpkg/status.d"
     for archive in sorted(archives.glob("*.deb")):
         run_logged(["dpkg-deb", "--extract", str(archive), str(root)], LOG, f"cannot unpack {archive.name}")
@@ -83,11 +101,24 @@ def debian(root: Path, folder: Path) -> None:
         (known / archive.name.partition("_")[0]).write_bytes(control)
     for name in UNREAD:
         shutil.rmtree(root / name, ignore_errors=True)
+    _keep_programs(root)
+    shutil.rmtree(root / "var/run", ignore_errors=True)
+    (root / "var/run").unlink(missing_ok=True)
+    (root / "var/run").symlink_to("../run")  # for wireguard-go's sockets; base-files makes it only when installed
     (root / "etc/passwd").write_text(
         f"root:x:0:0:root:/:/nologin\nbgplb:x:{USER}:{USER}:bgplb:/var/lib/bgplb:/nologin\n"
     )
     (root / "etc/group").write_text(f"root:x:0:\nbgplb:x:{USER}:\n")
     compile_in(root, f"usr/lib/python{PYTHON}")
+    return list(_debian_components(archives))
+
+
+def _keep_programs(root: Path) -> None:
+    found = [path for name in ("bin", "sbin", "usr/bin", "usr/sbin") for path in (root / name).glob("*")]
+    kept = {*PROGRAMS, *(path.readlink().name for path in found if path.name in PROGRAMS and path.is_symlink())}
+    for path in found:
+        if path.name not in kept:
+            path.unlink(missing_ok=True)
 
 
 def libraries(place: Path) -> None:
@@ -139,8 +170,7 @@ def compile_in(root: Path, name: str) -> None:
     run_logged([*command, "-s", str(root), "-p", "/", str(root / name)], LOG, f"cannot compile {name}")
 
 
-def components(roots: list[Path], archives: Path) -> Iterator[dict[str, Any]]:
-    """Yield a CycloneDX component for each package in the image."""
+def _debian_components(archives: Path) -> Iterator[Component]:
     system = platform.freedesktop_os_release()
     vendor, release = system["ID"], system.get("VERSION_ID", "unstable")
     for archive in sorted(archives.glob("*.deb")):
@@ -151,14 +181,16 @@ def components(roots: list[Path], archives: Path) -> Iterator[dict[str, Any]]:
         digest = hashlib.sha256(archive.read_bytes()).hexdigest()
         hashes = [{"alg": "SHA-256", "content": digest}]
         yield {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl, "hashes": hashes}
-    places = [str(root / PACKAGES) for root in roots]
-    for found in sorted(distributions(path=places), key=lambda each: each.name.lower()):
+
+
+def python_components(root: Path) -> Iterator[Component]:
+    """List the Python packages of a layer."""
+    for found in sorted(distributions(path=[str(root / PACKAGES)]), key=lambda each: each.name.lower()):
         purl = f"pkg:pypi/{found.name.lower().replace('_', '-')}@{quote(found.version)}"
         yield {"type": "library", "bom-ref": purl, "name": found.name, "version": found.version, "purl": purl}
 
 
-def bill(roots: list[Path], archives: Path) -> str:
+def bill(found: list[Component]) -> str:
     """The software bill of materials: CycloneDX 1.5, as JSON."""
-    found = list(components(roots, archives))
     document = {"bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1, "components": found}
     return json.dumps(document, indent=1) + "\n"

@@ -32,8 +32,16 @@ class Blobs:
         return {"mediaType": MEDIA + media, "digest": f"sha256:{digest}", "size": len(data)}
 
 
-def packed(folder: Path, owned: Mapping[str, int]) -> bytes:
-    """Pack a layer as a tar. Root owns everything except the paths in `owned` (path -> UID and GID)."""
+@dataclass(frozen=True)
+class Layer:
+    """A compressed tar, and the digest of its uncompressed form."""
+
+    data: bytes
+    diff_id: str
+
+
+def packed(folder: Path, owned: Mapping[str, int]) -> Layer:
+    """Pack a layer. Root owns everything except the paths in `owned` (path -> UID and GID)."""
 
     def plain(info: tarfile.TarInfo) -> tarfile.TarInfo:
         owner = owned.get(info.name.removeprefix("./"), 0)
@@ -45,29 +53,26 @@ def packed(folder: Path, owned: Mapping[str, int]) -> bytes:
     stream = io.BytesIO()
     with tarfile.open(fileobj=stream, mode="w", format=tarfile.PAX_FORMAT) as tar:
         tar.add(folder, arcname=".", filter=plain)
-    return stream.getvalue()
+    data = stream.getvalue()
+    return Layer(gzip.compress(data, 6, mtime=0), f"sha256:{hashlib.sha256(data).hexdigest()}")
 
 
-def write(
-    out: Path, name: str, machine: str, config: Mapping[str, Any], layers: Sequence[Path], owned: Mapping[str, int]
-) -> str:
+def write(out: Path, name: str, machine: str, config: Mapping[str, Any], layers: Sequence[Layer]) -> str:
     """Write the archive and return the image digest. `name` is NAME:TAG; `machine` is as in `uname -m`."""
     blobs = Blobs()
-    contents, found = [], []
-    for layer in layers:
-        data = packed(layer, owned)
-        contents.append(f"sha256:{hashlib.sha256(data).hexdigest()}")
-        found.append(blobs.add(gzip.compress(data, 6, mtime=0), "layer.v1.tar+gzip"))
+    found = [blobs.add(layer.data, "layer.v1.tar+gzip") for layer in layers]
     image = {
         "architecture": ARCHITECTURES[machine],
         "os": "linux",
         "config": config,
-        "rootfs": {"type": "layers", "diff_ids": contents},
+        "rootfs": {"type": "layers", "diff_ids": [layer.diff_id for layer in layers]},
     }
     described = blobs.add(json.dumps(image).encode(), "config.v1+json")
     manifest = {"schemaVersion": 2, "mediaType": f"{MEDIA}manifest.v1+json", "config": described, "layers": found}
     entry = blobs.add(json.dumps(manifest).encode(), "manifest.v1+json")
-    names = {"org.opencontainers.image.ref.name": name.partition(":")[2], "io.containerd.image.name": name}
+    # containerd imports the name as it is written, but looks a pod's image up by its fully qualified name.
+    qualified = name if "/" in name else f"docker.io/library/{name}"
+    names = {"org.opencontainers.image.ref.name": name.rpartition(":")[2], "io.containerd.image.name": qualified}
     index = {"schemaVersion": 2, "mediaType": f"{MEDIA}index.v1+json", "manifests": [{**entry, "annotations": names}]}
 
     def path(descriptor: Mapping[str, Any]) -> str:

@@ -22,6 +22,7 @@ class Archive:
         assert json.loads(self._files["oci-layout"]) == {"imageLayoutVersion": "1.0.0"}
         (entry,) = json.loads(self._files["index.json"])["manifests"]
         self.digest: str = entry["digest"]
+        self.names: dict[str, str] = entry["annotations"]
         self._manifest = json.loads(self.blob(entry))
         self.image: dict[str, Any] = json.loads(self.blob(self._manifest["config"]))
 

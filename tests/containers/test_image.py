@@ -3,6 +3,7 @@
 import gzip
 import hashlib
 import json
+import os
 import re
 import subprocess
 import sys
@@ -43,7 +44,18 @@ def test_nobody_finds_a_shell_in_it(unpacked: Path) -> None:
     programs = {
         path.name for folder in ("bin", "sbin", "usr/bin", "usr/sbin") for path in (unpacked / folder).glob("*")
     }
-    assert programs == {"bgplb", "python3.11"}
+    assert programs == {"bgplb", "python3.11", "bird", "birdc", "nft", "ip", "wireguard-go"}
+
+
+@pytest.mark.parametrize("command", ["bird --version", "nft describe meta l4proto", "ip -V", "wireguard-go --version"])
+def test_a_gateways_programs_run(unpacked: Path, command: str) -> None:
+    done = subprocess.run(["chroot", str(unpacked), *command.split()], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def test_containerd_finds_it_under_the_charts_name(archive: Archive) -> None:
+    values = yaml.safe_load((REPOSITORY / "deploy/kubernetes/chart/values.yaml").read_text())
+    assert archive.names["io.containerd.image.name"] == f"docker.io/library/{values['image']}"
 
 
 def test_commands_run(unpacked: Path) -> None:
@@ -67,8 +79,9 @@ def test_an_orchestrator_begins_to_lead(unpacked: Path, box: Box) -> None:
     assert daemon.terminate()[0] == 0, daemon.log.read_text()
 
 
-def test_the_same_input_gives_the_same_digest(archive: Archive) -> None:
-    command = [sys.executable, str(REPOSITORY / "deploy/image/build.py")]
+def test_the_same_input_gives_the_same_digest(archive: Archive, tmp_path: Path) -> None:
+    command = [sys.executable, str(REPOSITORY / "deploy/image/build.py"), str(tmp_path / "image.tar")]
+    empty_cache = {**os.environ, "XDG_CACHE_HOME": str(tmp_path)}
     with outside_time_limit():
-        subprocess.run(command, timeout=MAKING_S, check=True, capture_output=True)
-    assert Archive(IMAGE).digest == archive.digest
+        subprocess.run(command, timeout=MAKING_S, check=True, capture_output=True, env=empty_cache)
+    assert Archive(tmp_path / "image.tar").digest == archive.digest
