@@ -213,7 +213,7 @@ def agent_bases(
     for name, tunnels in at_node.items():
         peers = tuple(peer for peer in on_lan if peer.name != name)
         base = _base(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))
-        bases[NODE, name] = replace(base, sync_peers=peers if synced else ())
+        bases[NODE, name] = replace(base, sync_peers=peers if synced else (), pods=group.pods)
     return bases
 
 

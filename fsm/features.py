@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
+from fsm import cluster
 from fsm.records import NodeReport, PoolSpec
 from fsm.types import Feature
 from fsm.witness import GatewayView, World
@@ -55,6 +56,8 @@ def restricted(world: World, needs: Needs) -> World:
 
 
 def _relevant(report: NodeReport, needs: Needs) -> NodeReport:
+    if needs.family and report.cluster is not None:
+        report = replace(report, cluster=cluster.over(report.cluster, needs.family))
     failed = [each for each in report.preconditions if not each.ok]
     if not failed and not report.lacking:
         return report

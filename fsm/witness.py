@@ -6,6 +6,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from fsm import cluster
 from fsm.records import (
     AgentRecord,
     EdgeGatewaySpec,
@@ -188,17 +189,26 @@ def lan_is_lost(name: str, group: EdgeGatewaySpec, world: World) -> bool:
 
 
 def _reached_by(name: str, but: str, group: EdgeGatewaySpec, world: World) -> set[str]:
-    """The LAN addresses, except `but`, that a gateway reports reaching.
+    """The LAN addresses, except `but`, that a live gateway reports reaching."""
+    return set(world.node_reports[name].lan_answering) - {but} if _is_witness(name, group, world) else set()
 
-    Empty if its heartbeat is stale or an edge sees it as down, because its last report may be outdated.
-    """
-    report = world.node_reports.get(name)
-    if report is None or _heartbeat(world.nodes.get(name)) is not Heartbeat.FRESH:
-        return set()
+
+def _is_witness(name: str, group: EdgeGatewaySpec, world: World) -> bool:
+    """Whether the gateway's report is current: its heartbeat is fresh, and no edge sees it as down."""
+    if name not in world.node_reports or _heartbeat(world.nodes.get(name)) is not Heartbeat.FRESH:
+        return False
     seen = [_observation(world.edge_reports.get(edge), name) for edge in seeing_edges(group, world)]
-    if any(w.session == Session.DOWN or w.probe == Probe.FAILING for w in seen):
-        return set()
-    return set(report.lan_answering) - {but}
+    return not any(w.session == Session.DOWN or w.probe == Probe.FAILING for w in seen)
+
+
+def _kubernetes_impairments(name: str, group: EdgeGatewaySpec, world: World) -> tuple[str, ...]:
+    """Return what the gateway lacks as a Kubernetes node. A late heartbeat does not clear a fault that it reported."""
+    found = ("its Kubernetes Node is NotReady",) if name in group.nodes_not_ready else ()
+    if group.pods is None:
+        return found
+    reports = {n: r.cluster for n in group.gateways if (r := world.node_reports.get(n)) and r.cluster is not None}
+    witnesses = (other for other in reports if other != name and _is_witness(other, group, world))
+    return found + cluster.impairments(name, group.pods, reports, witnesses)
 
 
 def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView:
@@ -218,9 +228,7 @@ def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView
     if lan_lost and judgement not in IS_DOWN:
         judgement = Judgement.UNFIT
     current = report if liveness.heartbeat is Heartbeat.FRESH else None
-    impairments = current.lacking if current else ()
-    if name in group.nodes_not_ready:
-        impairments += ("its Kubernetes Node is NotReady",)
+    impairments = (current.lacking if current else ()) + _kubernetes_impairments(name, group, world)
     if impairments and judgement is Judgement.HEALTHY:
         judgement = Judgement.IMPAIRED
     drain, cordon = world.drains.get(name), group.cordoned.get(name)

@@ -7,6 +7,7 @@ source address of a tenant's packets between compute node and gateway.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from fsm.records.cluster import PodTarget
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.schema import SCHEMA
 from fsm.records.specs import HealthCheck
@@ -68,6 +69,8 @@ class AgentBase:
     schema: int = SCHEMA
     sync_peers: tuple[SyncPeer, ...] | None = None
     """A gateway's peers for conntrack sync: empty if no pool needs it, None from a leader from before TLS."""
+    pods: tuple[PodTarget, ...] | None = None
+    """The pods that a gateway probes; None unless it is a Kubernetes Node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +151,18 @@ class WayOut:
     attachment: str
     locator: str
     inner: tuple[str, ...]
+    schema: int = SCHEMA
+
+
+@dataclass(frozen=True, slots=True)
+class StandbyAnswer:
+    """The leader's answer to a gateway's `standby_query`. `missing` is empty if it could take each of its pools.
+
+    Stored in etcd under `desired/node/NAME/standby/answer`, while the gateway asks.
+    """
+
+    query: str
+    missing: str = ""
     schema: int = SCHEMA
 
 

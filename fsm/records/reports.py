@@ -8,6 +8,7 @@ connection to a compute node.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from fsm.records.cluster import ClusterReport
 from fsm.records.orders import Plan
 from fsm.records.schema import SCHEMA
 from fsm.records.sync import SyncReport
@@ -207,6 +208,10 @@ class NodeReport:
     """Conntrack sync with its peers; None if no pool needs it, and from versions that do not report it."""
     handshakes_ms: Mapping[str, int] = field(default_factory=dict)
     """The Unix time of the last WireGuard handshake, for each edge with which there is a session."""
+    standby_query: str = ""
+    """Set while the agent waits for a `StandbyAnswer`; unique to its process."""
+    cluster: ClusterReport | None = None
+    """Its kube-proxy and its path to pods; None outside Kubernetes, and from versions that do not report them."""
 
 
 @dataclass(frozen=True, slots=True)

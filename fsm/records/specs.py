@@ -7,6 +7,7 @@ packets between compute node and gateway.
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from fsm.records.cluster import PodTarget
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.schema import SCHEMA
@@ -59,11 +60,13 @@ class EdgeGatewaySpec:
     """Gateways that are drained because their Kubernetes Node is in maintenance, each with the reason."""
     nodes_not_ready: tuple[str, ...] = ()
     """Gateways that count as impaired because their Kubernetes Node is NotReady."""
+    pods: tuple[PodTarget, ...] | None = None
+    """A sample of ready pods for the gateways to probe; None unless the gateways are Kubernetes Nodes."""
 
     def stated(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
         named = tuple(gateway for gateway in self.gateways if gateway not in self.leaving)
-        spec = replace(self, cordoned={}, nodes_not_ready=())
+        spec = replace(self, cordoned={}, nodes_not_ready=(), pods=None)
         return replace(spec, gateways=named, leaving=(), slots={}, edge_numbers={}, deleted=False, ipv6=False)
 
     def edge_number(self, edge: str) -> int:

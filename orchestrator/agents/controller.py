@@ -12,6 +12,7 @@ from dataplane.model import Address, KernelState
 from dataplane.nft.rules import parts_of, ruleset_of
 from fsm.places import DesiredPlace
 from fsm.records import AgentBase, PathFault, Precondition, SyncReport
+from fsm.records.cluster import ClusterReport
 from orchestrator.store.port import Change
 
 T = TypeVar("T")
@@ -102,6 +103,10 @@ class Duty:
 
     def sync_report(self) -> SyncReport | None:
         """Return the conntrack sync state for the gateway's report, or None if this controller runs no sync."""
+        return None
+
+    def cluster_report(self) -> ClusterReport | None:
+        """Return the Kubernetes checks for the gateway's report, or None if this controller runs none."""
         return None
 
     def report(self) -> None:

@@ -47,10 +47,12 @@ class Groups:
         if not parts:
             return self._legacy
         listed = [part.sync_peers for part in parts if part.sync_peers is not None]
+        samples = [part.pods for part in parts if part.pods is not None]
         return replace(
             next((part for part in parts if part.tunnels), parts[0]),
             tunnels=tuple(tunnel for part in parts for tunnel in part.tunnels),
             accept=tuple(dict.fromkeys(prefix for part in parts for prefix in part.accept)),
             lan_peers=tuple(dict.fromkeys(peer for part in parts for peer in part.lan_peers)),
             sync_peers=tuple(dict.fromkeys(peer for peers in listed for peer in peers)) if listed else None,
+            pods=tuple(dict.fromkeys(pod for pods in samples for pod in pods)) if samples else None,
         )

@@ -14,6 +14,7 @@ from fsm import segments
 from fsm.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.fence import FenceState, apart
 from fsm.records import AgentBase, EdgePool, HealthCheck, NodePool, Tunnel
+from fsm.records.cluster import MAX_PODS, PodTarget, is_pod_address
 from fsm.records.forwarding import MAX_PROXIED, MAX_SHIFTED, Forward, PortRule
 
 MAX_EPOCH = 2**63 - 1
@@ -172,6 +173,19 @@ def sound_pools(pools: Mapping[str, NodePool]) -> tuple[dict[str, NodePool], dic
     """Return the valid pools, and an error message for each invalid one."""
     faults: dict[str, str] = {}
     return {n: pool for n, pool in pools.items() if not _fault(faults, f"pool {_short(n)}", check_pool, pool)}, faults
+
+
+def sound_pods(pods: Iterable[PodTarget]) -> tuple[tuple[PodTarget, ...], dict[str, str]]:
+    """Return the first MAX_PODS valid pods to probe, and an error message for each invalid one."""
+    faults: dict[str, str] = {}
+    valid = [pod for pod in pods if not _fault(faults, f"pod {_short(pod.address)}", _check_pod, pod)]
+    return tuple(valid[:MAX_PODS]), faults
+
+
+def _check_pod(pod: PodTarget) -> None:
+    if not is_pod_address(pod.address):
+        raise ValueError("its address must be a unicast IP address that is not loopback or link-local")
+    _within(0, 65535)(pod.port)
 
 
 def sound_fence(fence: FenceState) -> tuple[FenceState, dict[str, str]]:

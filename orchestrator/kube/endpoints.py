@@ -29,6 +29,8 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True, order=True, gc=Fals
     node: str = ""
     ready: bool = True
     """False if it is terminating but still serves. kube-proxy uses those only while it has no ready one."""
+    port: int = 0
+    """Its lowest TCP port, or 0."""
 
     @property
     def version(self) -> int:
@@ -56,6 +58,11 @@ class _Endpoint(msgspec.Struct, rename="camel", frozen=True, gc=False):
     node_name: str | None = None
 
 
+class _Port(msgspec.Struct, frozen=True, gc=False):
+    protocol: str = "TCP"
+    port: int | None = None
+
+
 class _Labels(msgspec.Struct, frozen=True):
     service: str = msgspec.field(name=SERVICE_LABEL, default="")
 
@@ -68,6 +75,7 @@ class _RawSlice(msgspec.Struct, rename="camel", frozen=True):
     metadata: _Metadata = _Metadata()
     address_type: str = ""
     endpoints: tuple[_Endpoint, ...] | None = None
+    ports: tuple[_Port, ...] | None = None
 
 
 _decode = msgspec.json.Decoder(_RawSlice).decode
@@ -78,10 +86,12 @@ def read_slice(data: bytes | msgspec.Raw) -> Slice:
     """Parse an EndpointSlice from the API server's JSON. Raises msgspec.MsgspecError."""
     raw = _decode(data)
     head, found = raw.metadata, []
+    tcp = (each.port for each in raw.ports or () if each.protocol == "TCP" and each.port)
+    port = min((each for each in tcp if 0 < each < 65536), default=0)
     for each in raw.endpoints or () if raw.address_type in VERSIONS else ():
         ready = each.conditions.ready is not False  # the API defines an absent `ready` or `serving` as true
         if each.addresses and (ready or (each.conditions.terminating and each.conditions.serving is not False)):
-            found.append(Endpoint(each.addresses[0], each.node_name or "", ready))
+            found.append(Endpoint(each.addresses[0], each.node_name or "", ready, port))
     brief = Head(head.name, head.namespace, head.uid, head.resource_version)
     return Slice(brief, head.labels.service, msgspec.msgpack.encode(sorted(found)))
 

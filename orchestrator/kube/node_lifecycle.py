@@ -1,16 +1,18 @@
-"""Derives from Kubernetes Nodes which gateways are in maintenance or NotReady.
+"""Derives from Kubernetes Nodes which gateways are in maintenance or NotReady, and which pods they probe.
 
 The result is stored with the EdgeGateway's spec in etcd, so it stays as it is while the API server is unreachable.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import msgspec
 
 from fsm.records import EdgeGatewaySpec
+from fsm.records.cluster import PodTarget
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.endpoints import Endpoint
+from orchestrator.kube.pod_sample import sample
 from orchestrator.kube.resources import GROUPS, Node
 
 EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
@@ -19,6 +21,8 @@ NOT_READY_S = 15.0
 
 After a control plane outage all Nodes may be NotReady, and their kubelets report back within 10 s of each other.
 """
+SAMPLE_EVERY_S = 3.0
+"""The shortest time between two changes of the probed pods, however fast pods come and go."""
 
 
 class _Spec(msgspec.Struct, frozen=True):
@@ -48,15 +52,30 @@ class ClusterNode(Node, frozen=True):
 
 @dataclass(slots=True)
 class NodeLifecycle:
-    """Sets `cordoned` and `nodes_not_ready` in EdgeGateway specs. `node` looks up a cached Node by name."""
+    """Sets `cordoned`, `nodes_not_ready` and `pods` in EdgeGateway specs. `node` looks up a cached Node by name."""
 
     node: Callable[[str], ClusterNode | None]
     endpoints: Callable[[], Sequence[Endpoint] | None] = lambda: None
     """Returns the ready endpoints of the Services that use pools, sorted; None while they are unknown."""
     _since_s: dict[str, float] = field(default_factory=dict)
     _overdue: frozenset[str] = frozenset()
+    _pods: dict[str, tuple[PodTarget, ...]] = field(default_factory=dict)
+    _sample_due_s: float = float("-inf")
+    _sample_stale: bool = True
 
-    def tick(self, groups: Iterable[EdgeGatewaySpec], now_s: float, connected: bool) -> bool:
+    def tick(self, groups: Collection[EdgeGatewaySpec], now_s: float, connected: bool) -> bool:
+        """Track NotReady Nodes and choose the pods to probe. Returns True if `apply` has something new to record."""
+        return self._track_not_ready(groups, now_s, connected) | self._sample_pods(groups, now_s)
+
+    def _sample_pods(self, groups: Collection[EdgeGatewaySpec], now_s: float) -> bool:
+        if not (groups and self._sample_stale) or now_s < self._sample_due_s or (ready := self.endpoints()) is None:
+            return False
+        self._sample_stale, self._sample_due_s = False, now_s + SAMPLE_EVERY_S
+        before = self._pods
+        self._pods = {g.name: sample(ready, before.get(g.name, g.pods or ()), g.gateways) for g in groups}
+        return self._pods != before
+
+    def _track_not_ready(self, groups: Iterable[EdgeGatewaySpec], now_s: float, connected: bool) -> bool:
         """Track how long each gateway's Node has been NotReady; return True if one has just reached `NOT_READY_S`.
 
         Timers are reset while the API server is not `connected`, and in an EdgeGateway whose Nodes are all NotReady.
@@ -74,8 +93,10 @@ class NodeLifecycle:
     def apply(self, intent: Intent, stored: Mapping[str, EdgeGatewaySpec]) -> Intent:
         """Return the desired configuration with the cordoned and NotReady Nodes recorded in each EdgeGateway's spec.
 
-        If an EdgeGateway's latest edit was rejected, they are recorded in its spec from etcd (`stored`).
+        If an EdgeGateway's latest edit was rejected, they are recorded in its spec from etcd (`stored`). Call this
+        whenever endpoints change: a later `tick` then chooses the pods again.
         """
+        self._sample_stale = True
         groups = {
             name: group.stated()
             for name, group in stored.items()
@@ -97,4 +118,5 @@ class NodeLifecycle:
         cordoned |= {name: "its Node is cordoned" for name, node in nodes.items() if node.spec.unschedulable}
         failing = deleted | {name for name, node in nodes.items() if node.not_ready}
         not_ready = failing & self._overdue.union(stored.nodes_not_ready)
-        return replace(group, cordoned=cordoned, nodes_not_ready=tuple(sorted(not_ready)))
+        pods = self._pods.get(group.name, stored.pods or ()) if nodes else stored.pods
+        return replace(group, cordoned=cordoned, nodes_not_ready=tuple(sorted(not_ready)), pods=pods)

@@ -35,6 +35,7 @@ from fsm.records import (
     Request,
     SyncReport,
 )
+from fsm.records.cluster import MAX_PODS, ClusterReport
 from fsm.segments import LONGEST, locator
 from fsm.types import PoolState, Probe, Session
 from fsm.wording import shown
@@ -294,9 +295,17 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "lacking": first(8),
         "lacking_features": by_name(name, 8),
         "sync": whole(SyncReport),
+        "standby_query": name,
+        "cluster": whole(ClusterReport),
         "handshakes_ms": by_name(moment, 64),
         "silent_edges": each(name, 64),
         "faults": each(whole(PathFault), 16),
+    },
+    ClusterReport: {
+        "kube_proxy": anything,
+        "reached": each(address, MAX_PODS),
+        "missed": each(address, MAX_PODS),
+        "expected": each(address, MAX_PODS),
     },
     SyncReport: {"peers": by_name(name, 255), "unencrypted": each(name, 255)},
     Precondition: {"name": name, "ok": anything, "detail": text, "feature": name},

@@ -5,8 +5,11 @@ from dataclasses import replace
 import msgspec
 
 from fsm.records import EdgeGatewaySpec
+from fsm.records.cluster import PodTarget
 from orchestrator.intent.loader import Intent
-from orchestrator.kube.node_lifecycle import EXCLUDE_LABEL, NOT_READY_S, ClusterNode, NodeLifecycle
+from orchestrator.kube.endpoints import Endpoint
+from orchestrator.kube.node_lifecycle import EXCLUDE_LABEL, NOT_READY_S, SAMPLE_EVERY_S, ClusterNode, NodeLifecycle
+from orchestrator.kube.pod_sample import sample
 
 GROUP = EdgeGatewaySpec("group", (), ("gw-a", "gw-b"), 64513)
 READY, NOT_READY = (
@@ -34,17 +37,17 @@ def test_not_ready_counts_only_while_another_node_is_ready_and_the_api_server_an
     assert at(101) == at(200, connected=False) == at(300) == at(299 + NOT_READY_S) == ()
     assert at(300 + NOT_READY_S) == ("gw-a",)
     nodes["gw-a"] = READY
-    assert marked(lifecycle) == GROUP
+    assert marked(lifecycle).nodes_not_ready == ()
 
 
 def test_the_state_survives_a_new_leader_and_the_deletion_of_the_node() -> None:
-    stored = replace(GROUP, cordoned={"gw-a": "its Node is cordoned"}, nodes_not_ready=("gw-b",))
+    stored = replace(GROUP, cordoned={"gw-a": "its Node is cordoned"}, nodes_not_ready=("gw-b",), pods=())
     assert marked(NodeLifecycle({"gw-b": NOT_READY}.get), stored) == stored
-    assert marked(NodeLifecycle(lambda _: READY), stored) == GROUP
+    assert marked(NodeLifecycle(lambda _: READY), stored) == replace(GROUP, pods=())
 
 
 def test_the_exclude_label_is_ignored_if_every_gateway_has_it() -> None:
-    assert marked(NodeLifecycle(lambda _: EXCLUDED)) == GROUP
+    assert marked(NodeLifecycle(lambda _: EXCLUDED)).cordoned == {}
     assert list(marked(NodeLifecycle({"gw-a": EXCLUDED, "gw-b": READY}.get)).cordoned) == ["gw-a"]
 
 
@@ -52,3 +55,39 @@ def test_a_rejected_edit_of_the_edge_gateway_does_not_block_a_cordon() -> None:
     rejected = Intent(refused={("EdgeGateway", "group"): ()})
     (group,) = NodeLifecycle({"gw-a": CORDONED}.get).apply(rejected, {"group": GROUP}).edge_gateways
     assert (group.stated(), list(group.cordoned)) == (GROUP, ["gw-a"])
+
+
+def test_the_sample_is_small_prefers_other_nodes_and_keeps_pods_that_are_still_ready() -> None:
+    nodes = ("gw-a", "w-1", "w-2", "w-3", "w-4", "w-5")
+    ready = [Endpoint(f"10.244.{n}.{i}", node, port=80) for n, node in enumerate(nodes) for i in (5, 6, 7)]
+    first = sample([*ready, Endpoint("fd10:244::5", "gw-a")], (), GROUP.gateways)
+    assert [pod.node for pod in first] == ["w-1", "w-1", "w-2", "w-2", "w-3", "w-3", "w-4", "w-4", "gw-a"]
+    newcomers = [Endpoint("10.244.1.2", "w-1", port=80), Endpoint("10.244.9.2", "w-0", port=80)]
+    assert sample([*newcomers, *ready], first, GROUP.gateways) == first[:-1]
+    without_one = sample([each for each in ready if each.address != "10.244.1.5"], first, GROUP.gateways)
+    assert set(without_one) - set(first) == {PodTarget("10.244.1.7", "w-1", 80)}
+
+
+def test_the_sample_has_only_pod_addresses_each_with_a_tcp_port_if_it_has_one() -> None:
+    invalid = [Endpoint(address, "w-1") for address in ("127.0.0.1", "fe80::1", "224.0.0.1", "shop.example.org")]
+    both = [Endpoint("10.244.1.5", "w-1"), Endpoint("10.244.1.5", "w-1", port=80), Endpoint("10.0.0.9")]
+    assert sample([*invalid, *both], (), ()) == (PodTarget("10.244.1.5", "w-1", 80),)
+
+
+def test_pod_churn_changes_the_sample_seldom_and_unknown_endpoints_never() -> None:
+    stored = replace(GROUP, pods=(PodTarget("10.244.1.200", "w-1"),))
+    ready: list[Endpoint] | None = None
+    lifecycle = NodeLifecycle(lambda _: READY, lambda: ready)
+    assert not lifecycle.tick([stored], 0.0, True) and marked(lifecycle, stored) == stored
+    changes = 0
+    for step in range(100):
+        ready = [Endpoint(f"10.244.1.{step}", "w-1")]
+        marked(lifecycle, stored)
+        changes += lifecycle.tick([stored], step * SAMPLE_EVERY_S / 32, True)
+    assert changes == 4
+    assert lifecycle.tick([stored], 100.0, True)
+    assert marked(lifecycle, stored).pods == (PodTarget("10.244.1.99", "w-1"),)
+
+
+def test_gateways_that_are_not_nodes_get_no_checks() -> None:
+    assert marked(NodeLifecycle(lambda _: None)).pods is None

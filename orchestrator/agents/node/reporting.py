@@ -46,10 +46,12 @@ def node_report(
         lan_missed=() if reached else tuple(sorted(configured_targets)[:MISSED_ON_LAN]),
         lacking=tuple(text for text, _ in impairments),
         leaving=leaving,
+        standby_query=shell.standby_query,
         problems=shell.problems.told(),
         faults=shell.faults()[:MAX_FAULTS],
         lacking_features=dict(impairments),
         sync=next(filter(None, (duty.sync_report() for duty in shell.duties)), None),
+        cluster=next(filter(None, (duty.cluster_report() for duty in shell.duties)), None),
         silent_edges=tuple(sorted(silent_edges)),
         handshakes_ms={edge: int(at_s * 1000) for edge, at_s in handshakes_s.items() if at_s},
     )

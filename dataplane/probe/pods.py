@@ -1,0 +1,164 @@
+"""Checks whether pods answer this host: by ping or, since a NetworkPolicy may drop ICMP, by a TCP handshake."""
+
+import socket
+import struct
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+from dataplane.errors import KernelRefused
+from dataplane.host.namespace import entered
+from dataplane.probe.icmp import EchoSocket
+from dataplane.probe.timer import Due
+from fsm.ports import Clock
+
+EVERY_S = 0.5
+REACHED_AFTER, DOUBTFUL_AFTER, MISSED_AFTER = 3, 2, 5
+"""Consecutive answers that make a pod reached, and consecutive misses that end this and that make it missed.
+
+The gaps between them exceed the hosts' difference in phase. So when a pod dies or returns, no host lists it as missed
+while another lists it as reached.
+"""
+LASTING_AFTER = 12
+"""Consecutive misses that outlast the normal removal of a deleted pod from the targets."""
+_RESET_AFTER_S = 0.1
+"""When a handshake is reset. Its last ACK is delayed by 200 ms, so the pod's program never sees a connection."""
+
+
+@dataclass(slots=True)
+class _Pod:
+    port: int
+    answers: int = 0
+    misses: int = 0
+    reached: bool = False
+    ever: bool = False
+    asked: bool = False
+    echoed: bool = False
+    connected: bool = False
+    attempt: socket.socket | None = None
+
+    def end_round(self) -> None:
+        if self.echoed or self.connected:
+            self.answers, self.misses, self.ever = self.answers + 1, 0, True
+            self.reached = self.reached or self.answers >= REACHED_AFTER
+        elif self.asked:
+            self.answers, self.misses = 0, self.misses + 1
+            self.reached = self.reached and self.misses < DOUBTFUL_AFTER
+
+    def close(self) -> None:
+        if self.attempt is not None:
+            self.attempt.close()
+            self.attempt = None
+
+
+@dataclass(frozen=True, slots=True)
+class PodResults:
+    """Pod addresses by result. `lasting` and `lost`, which have answered before, are subsets of `missed`."""
+
+    reached: frozenset[str] = frozenset()
+    missed: frozenset[str] = frozenset()
+    lasting: frozenset[str] = frozenset()
+    lost: frozenset[str] = frozenset()
+
+
+class PodProbe:
+    """Probes pods from the source address that the kernel chooses, which is the one that kube-proxy masquerades to.
+
+    It counts rounds rather than time and reads queued replies first, so a stall of this process is not an outage.
+    """
+
+    def __init__(self, clock: Clock, namespace: str | None = None, every_s: float = EVERY_S) -> None:
+        self._clock, self._namespace, self._every_s = clock, namespace, every_s
+        self.results = PodResults()
+        self.on_change: Callable[[], None] = lambda: None
+        """Called from the event loop when `results` changes. It must not block or raise."""
+        self._pods: dict[str, _Pod] = {}
+        self._sockets: dict[bool, EchoSocket] = {}
+        self._tick_timer, self._reset_timer = Due(clock, self._tick), Due(clock, self._collect)
+        self._round = 0
+
+    def watch(self, ports: Mapping[str, int]) -> None:
+        """Set the addresses to probe, each with a TCP port or 0. Addresses that stay keep their results."""
+        before = self._pods
+        self._pods = {address: before.get(address) or _Pod(port) for address, port in ports.items()}
+        for address, pod in before.items():
+            if address in ports:
+                pod.port = ports[address]
+            else:
+                pod.close()
+        if not ports:
+            self.close()
+        elif not before:
+            self._tick()
+        self._publish()
+
+    def close(self) -> None:
+        """Stop probing and close the sockets."""
+        self._tick_timer.cancel()
+        self._reset_timer.cancel()
+        while self._pods:
+            self._pods.popitem()[1].close()
+        while self._sockets:
+            self._sockets.popitem()[1].close()
+
+    def _tick(self) -> None:
+        self._tick_timer.at(self._clock.now() + self._every_s)
+        self._collect()
+        self._round += 1
+        for address, pod in self._pods.items():
+            pod.end_round()
+            pod.close()
+            if pod.port and pod.asked and not pod.echoed:
+                self._connect(address, pod)
+            pod.asked, pod.echoed, pod.connected = True, False, False
+            self._ping(address)
+        if any(pod.attempt for pod in self._pods.values()):
+            self._reset_timer.at(self._clock.now() + _RESET_AFTER_S)
+        self._publish()
+
+    def _ping(self, address: str) -> None:
+        v6 = ":" in address
+        with suppress(KernelRefused):  # the family is disabled, which counts as a miss
+            if v6 not in self._sockets:
+                opened = EchoSocket(None, address, namespace=self._namespace)
+                opened.listen(self._read_echoes)
+                self._sockets[v6] = opened
+            self._sockets[v6].send(address, self._round)
+
+    def _connect(self, address: str, pod: _Pod) -> None:
+        with suppress(OSError):  # EINPROGRESS; or there is no route, which counts as a miss
+            with entered(self._namespace):
+                pod.attempt = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+            pod.attempt.setblocking(False)
+            pod.attempt.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+            pod.attempt.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            pod.attempt.connect((address, pod.port))
+
+    def _collect(self) -> None:
+        self._read_echoes()
+        for pod in self._pods.values():
+            if pod.attempt is not None:
+                with suppress(OSError):  # not connected
+                    pod.attempt.getpeername()
+                    pod.connected = True
+                    pod.close()
+
+    def _read_echoes(self) -> None:
+        for sock in self._sockets.values():
+            sock.receive(self._on_echo)
+
+    def _on_echo(self, _number: int, sender: str) -> None:
+        if sender in self._pods:
+            self._pods[sender].echoed = True
+
+    def _publish(self) -> None:
+        missed = {address: pod for address, pod in self._pods.items() if pod.misses >= MISSED_AFTER}
+        results = PodResults(
+            frozenset(address for address, pod in self._pods.items() if pod.reached),
+            frozenset(missed),
+            frozenset(address for address, pod in missed.items() if pod.misses >= LASTING_AFTER),
+            frozenset(address for address, pod in missed.items() if pod.ever),
+        )
+        if results != self.results:
+            self.results = results
+            self.on_change()

@@ -1,0 +1,38 @@
+"""Records for checking that a gateway can serve Kubernetes Services."""
+
+from dataclasses import dataclass
+from ipaddress import ip_address
+
+MAX_PODS = 64
+"""The most pod addresses that a gateway probes and reports, over all its EdgeGateways."""
+
+
+def is_pod_address(text: str) -> bool:
+    """Return whether `text` is a unicast address in canonical form that a pod can have, so neither local nor scoped."""
+    try:
+        found = ip_address(text)
+    except ValueError:
+        return False
+    special = found.is_loopback or found.is_link_local or found.is_multicast or found.is_unspecified
+    return str(found) == text and "%" not in text and not (special or found.is_reserved)
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class PodTarget:
+    """A ready pod of a pool's Service, which gateways probe. `port` is a TCP port that it serves, or 0."""
+
+    address: str
+    node: str
+    port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterReport:
+    """What a gateway knows about its kube-proxy and the probed pods. A pod with an unsteady result is not listed."""
+
+    kube_proxy: bool | None = None
+    """Whether kube-proxy's rules are in the kernel; None if they could not be read."""
+    reached: tuple[str, ...] = ()
+    missed: tuple[str, ...] = ()
+    expected: tuple[str, ...] = ()
+    """The entries of `missed` that should answer: they did before, or kube-proxy sends clients to the probed port."""

@@ -1,0 +1,95 @@
+"""The gateway's checks as a Kubernetes node: its kube-proxy, and its path to pods. `fsm.cluster` compares them."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from dataplane.errors import DataplaneError
+from dataplane.model import KernelState
+from dataplane.probe.kube_proxy import KubeProxy
+from dataplane.probe.pods import PodProbe
+from fsm.cluster import NO_KUBE_PROXY, paths
+from fsm.listing import few
+from fsm.records import AgentBase, PathFault, Precondition
+from fsm.records.cluster import ClusterReport, PodTarget
+from orchestrator.agents.controller import Duty
+from orchestrator.agents.problems import SET_ASIDE
+from orchestrator.agents.runtime import Shell
+from orchestrator.agents.validation import sound_pods
+
+OTHER_PROXIES = frozenset({"cilium_host", "bpfin.cali", "antrea-gw0", "ovn-k8s-mp0", "ovn0", "kube-dummy-if"})
+"""Interfaces of network plugins that can replace kube-proxy."""
+INVALID_PODS = f"{SET_ASIDE}, to probe:"
+"""Problem key prefix for a rejected entry of `AgentBase.pods`."""
+
+
+class ClusterChecks(Duty):
+    """Runs while the leader names pods to probe, which it does only with Kubernetes.
+
+    `report` publishes the gateway's report. A changed result needs no reconcile pass.
+    """
+
+    def __init__(self, shell: Shell, kube_proxy: KubeProxy, probe: PodProbe, report: Callable[[], None]) -> None:
+        self._shell, self._kube_proxy, self._probe = shell, kube_proxy, probe
+        self._pods: tuple[PodTarget, ...] | None = None
+        self._synced: bool | None = None
+        self._replaceable = False
+        probe.on_change = report
+
+    def heard(self, base: AgentBase | None) -> None:
+        """Probe the pods that a changed tunnel config names."""
+        if base is None:
+            return
+        pods, errors = sound_pods(base.pods or ())
+        self._shell.problems.exactly(INVALID_PODS, errors)
+        if (base.pods is None) != (self._pods is None):
+            self._shell.wake.set()
+        self._pods = None if base.pods is None else pods
+        self._probe.watch({pod.address: pod.port for pod in pods})
+
+    async def check(self, found: KernelState | None) -> Sequence[Precondition]:
+        """Look for kube-proxy's rules. That is no precondition: only the leader knows whether other nodes have them."""
+        if self._pods is not None:
+            with suppress(DataplaneError):  # keep the last result; the table may have changed while it was read
+                actual = found or await self._shell.kernel.netlink.read(())
+                self._replaceable = any(link.name in OTHER_PROXIES for link in actual.links)
+                before, self._synced = self._synced, await asyncio.to_thread(self._kube_proxy.synced, actual)
+                if self._synced != before:
+                    self._shell.log("kube-proxy checked", synced=self._synced)
+        return ()
+
+    def cluster_report(self) -> ClusterReport | None:
+        """Return the results for the gateway's report; None outside Kubernetes."""
+        if self._pods is None:
+            return None
+        results = self._probe.results
+        reached, missed, expected = (
+            tuple(sorted(each)) for each in (results.reached, results.missed, self._expected())
+        )
+        return ClusterReport(self._synced, reached, missed, expected)
+
+    def _expected(self) -> frozenset[str]:
+        """Return the missed pods that should answer.
+
+        kube-proxy masquerades clients to this host's address, so a policy that blocks the TCP probe blocks them too.
+        """
+        served = (pod.address for pod in self._pods or () if pod.port and self._synced)
+        return self._probe.results.lost | self._probe.results.missed.intersection(served)
+
+    def faults(self) -> Sequence[PathFault]:
+        """Name what fails here even if it fails on every gateway, when no pool moves and no gateway is impaired."""
+        found = []
+        if self._pods is not None and self._synced is False and not self._replaceable:
+            fix = "start kube-proxy on this node, and check in its log that it reaches the API server"
+            found.append(PathFault("kube-proxy", NO_KUBE_PROXY, certain=False, fix=fix))
+        lasting, expected = self._probe.results.lasting, self._expected()
+        silent = {path: pods for path, pods in paths(self._pods or ()).items() if pods <= lasting and pods & expected}
+        if silent:
+            nodes, address = few({node for node, _ in silent}), min(set().union(*silent.values()) & expected)
+            fix = f"check the CNI plugin here and on that node, firewalls between them, and the pod at {address}"
+            found.append(PathFault("pods", f"ready pods on {nodes} do not answer", certain=False, fix=fix))
+        return found
+
+    async def close(self) -> None:
+        """Stop probing."""
+        self._probe.close()

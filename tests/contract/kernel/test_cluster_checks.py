@@ -1,0 +1,184 @@
+"""A gateway's Kubernetes checks on a real kernel: pods behind a VXLAN overlay, and kube-proxy's rules."""
+
+import asyncio
+import shutil
+import socket
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+
+from dataplane.host.namespace import entered
+from dataplane.model import Address, KernelState, Link
+from dataplane.probe.kube_proxy import KubeProxy
+from dataplane.probe.pods import PodProbe
+from fsm.cluster import impairments
+from fsm.records import AgentBase
+from fsm.records.cluster import ClusterReport, PodTarget
+from orchestrator.agents.node.cluster import ClusterChecks
+from orchestrator.agents.problems import Problems
+from orchestrator.daemon.clock import BootClock
+from tests.contract.kernel.conftest import eventually, inside, ip, need
+
+PODS = (PodTarget("10.244.0.3", "worker", 8080), PodTarget("fd10:244::3", "worker", 8080))
+ADDRESSES = tuple(pod.address for pod in PODS)
+PINGS = ("icmp type echo-request", "icmpv6 type echo-request")
+KUBE_PROXY = "add table ip kube-proxy; add chain ip kube-proxy services"
+
+
+def run(namespace: str, *command: str) -> None:
+    done = inside(namespace, *command)
+    assert done.returncode == 0, done.stderr
+
+
+def drop(namespace: str, *matches: str) -> None:
+    chain = "add table inet t; add chain inet t c { type filter hook input priority 0; }"
+    run(namespace, "nft", "; ".join([chain, *(f"add rule inet t c {match} drop" for match in matches)]))
+
+
+@dataclass
+class Node:
+    namespace: str
+    checks: ClusterChecks
+    shell: SimpleNamespace
+
+    @property
+    def report(self) -> ClusterReport:
+        found = self.checks.cluster_report()
+        assert found is not None
+        return found
+
+    def faults(self) -> list[str]:
+        return [fault.detail for fault in self.checks.faults()]
+
+
+def node(namespace: str, pods: tuple[PodTarget, ...] | None) -> Node:
+    log = lambda *_, **__: None  # noqa: E731
+    shell = SimpleNamespace(problems=Problems(log), log=log, wake=asyncio.Event())
+    probe = PodProbe(BootClock(), namespace, every_s=0.04)
+    checks = ClusterChecks(shell, KubeProxy(namespace), probe, lambda: None)  # type: ignore[arg-type]
+    checks.heard(AgentBase(pods=pods))
+    return Node(namespace, checks, shell)
+
+
+@pytest.fixture
+async def cluster(make_namespace: Callable[[], str]) -> AsyncIterator[tuple[Node, Node, str]]:
+    """Two gateways with kube-proxy's rules, and the namespace of a worker that has the pod's addresses."""
+    need("nft")
+    *gateways, worker = hosts = [make_namespace() for _ in range(3)]
+    ip("-n", worker, "link", "add", "lan0", "type", "bridge")
+    for number, host in enumerate(gateways):
+        ip(
+            "-n",
+            worker,
+            "link",
+            "add",
+            f"p{number}",
+            "up",
+            "master",
+            "lan0",
+            "type",
+            "veth",
+            "peer",
+            "lan0",
+            "netns",
+            host,
+        )
+        run(host, "nft", KUBE_PROXY)
+    for number, host in enumerate(hosts, 1):
+        ip("-n", host, "address", "add", f"10.10.0.{number}/24", "dev", "lan0")
+        ip("-n", host, "link", "set", "lan0", "up")
+        remote = () if host == worker else ("remote", "10.10.0.3")
+        ip("-n", host, "link", "add", "overlay", "up", "type", "vxlan", "id", "1", "dstport", "8472", *remote)
+        ip("-n", host, "address", "add", f"10.244.0.{number}/24", "dev", "overlay")
+        ip("-n", host, "address", "add", f"fd10:244::{number}/64", "dev", "overlay", "nodad")
+    a, b = nodes = [node(host, PODS) for host in gateways]
+    try:
+        for each in nodes:
+            await each.checks.check(KernelState())
+        await eventually(lambda: a.report == b.report == ClusterReport(True, ADDRESSES), "both reach the pod")
+        yield a, b, worker
+    finally:
+        for each in nodes:
+            await each.checks.close()
+
+
+def impaired(a: Node, b: Node) -> dict[str, tuple[str, ...]]:
+    reports = {"a": a.report, "b": b.report}
+    return {name: found for name in reports if (found := impairments(name, PODS, reports, reports.keys() - {name}))}
+
+
+async def test_the_gateway_with_a_broken_overlay_is_impaired_until_it_is_repaired(cluster) -> None:
+    a, b, _ = cluster
+    drop(a.namespace, "udp dport 8472")
+    await eventually(lambda: impaired(a, b) == {"a": ("it cannot reach the pods on worker",)}, "impaired")
+    await eventually(lambda: a.faults() == ["ready pods on worker do not answer"], "the fault")
+    assert b.faults() == []
+    run(a.namespace, "nft", "delete table inet t")
+    await eventually(lambda: a.report.reached == ADDRESSES, "repaired")
+    assert (impaired(a, b), a.faults()) == ({}, [])
+
+
+async def test_a_pod_that_dies_and_returns_impairs_nobody_but_is_reported(cluster) -> None:
+    a, b, worker = cluster
+
+    def unimpaired_and(condition: object) -> object:
+        assert impaired(a, b) == {}
+        return condition
+
+    drop(worker, *PINGS, "tcp dport 8080")
+    await eventually(lambda: unimpaired_and(a.faults() and b.faults()), "both report it")
+    run(worker, "nft", "delete table inet t")
+    await eventually(lambda: unimpaired_and(a.report.reached == b.report.reached == ADDRESSES), "it is back")
+
+
+async def test_a_pod_that_drops_pings_is_reached_by_tcp(cluster) -> None:
+    a, _, worker = cluster
+    drop(worker, *PINGS)
+    await eventually(lambda: a.report.missed == ADDRESSES, "a closed port is no answer")
+    with entered(worker):
+        server = socket.create_server(("::", 8080), family=socket.AF_INET6, dualstack_ipv6=True)
+    with server:
+        await eventually(lambda: a.report.reached == ADDRESSES, "reached")
+
+
+async def test_a_missing_kube_proxy_is_a_fault_only_in_kubernetes_and_without_a_replacement(namespace: str) -> None:
+    outside, member = node(namespace, None), node(namespace, ())
+    for each in (outside, member):
+        await each.checks.check(KernelState())
+    assert (outside.checks.cluster_report(), outside.faults()) == (None, [])
+    assert (member.report, member.faults()) == (ClusterReport(False), ["kube-proxy has not programmed its Services"])
+    await member.checks.check(KernelState(frozenset({Link("cilium_host", "veth", 1500)})))
+    assert member.faults() == []
+
+
+async def test_invalid_pods_are_named_and_not_probed(namespace: str) -> None:
+    member = node(namespace, (PodTarget("127.0.0.1", "worker"), PodTarget("10.244.0.3", "worker", 70000), PODS[1]))
+    try:
+        await eventually(lambda: member.report.missed, "the valid one is missed")
+        assert (member.report.reached, member.report.missed) == ((), ADDRESSES[1:])
+        assert member.faults() == [], "it never answered, and nothing says that it should"
+        assert len(member.shell.problems.told()) == 2 and not member.shell.problems.pressing
+    finally:
+        await member.checks.close()
+
+
+@pytest.mark.parametrize("program", ["iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy"])
+def test_kube_proxy_in_iptables_mode_counts_from_its_first_sync_until_a_flush(namespace: str, program: str) -> None:
+    path, kube_proxy = shutil.which(program, path="/usr/sbin:/sbin"), KubeProxy(namespace)
+    assert not kube_proxy.synced(KernelState())
+    if path is None or inside(namespace, path, "-w", "-t", "nat", "-N", "KUBE-SERVICES").returncode:
+        pytest.skip(f"needs {program} with a nat table")
+    run(namespace, path, "-w", "-t", "filter", "-N", "KUBE-NODEPORTS")
+    assert not kube_proxy.synced(KernelState()), "these chains precede the sync"
+    run(namespace, path, "-w", "-t", "nat", "-N", "KUBE-NODEPORTS")
+    assert kube_proxy.synced(KernelState()) and kube_proxy.synced(KernelState())
+    run(namespace, path, "-w", "-t", "nat", "-X")
+    assert not kube_proxy.synced(KernelState())
+
+
+def test_kube_proxy_in_ipvs_mode_counts_once_it_has_bound_an_address(namespace: str) -> None:
+    links = frozenset({Link("kube-ipvs0", "dummy", 1500)})
+    assert not KubeProxy(namespace).synced(KernelState(links))
+    assert KubeProxy(namespace).synced(KernelState(links, frozenset({Address("kube-ipvs0", "10.96.0.1/32")})))

@@ -1,0 +1,78 @@
+"""Which gateway of a Kubernetes cluster is impaired, given what each knows about kube-proxy and pods."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.cluster import NO_KUBE_PROXY
+from fsm.features import Needs, restricted
+from fsm.records.cluster import ClusterReport, PodTarget
+from fsm.types import Heartbeat, Judgement
+from fsm.witness import Sight, World, view_gateway
+from tests.fsm.test_witness import FRESH_SIGHT, GROUP, NODE, world
+
+A, B, W, W2, W6 = "10.244.1.5", "10.244.2.5", "10.244.3.5", "10.244.3.6", "fd10:244:0:3::5"
+NODES = {A: "gw-a", B: "gw-b", W: "worker", W2: "worker", W6: "worker"}
+
+
+def reports(*reached: str, missed: tuple[str, ...] = (), expected: bool = True) -> ClusterReport:
+    return ClusterReport(True, reached, missed, missed if expected else ())
+
+
+def site(a: ClusterReport | None, b: ClusterReport | None, **changes: object) -> World:
+    return world(node_reports={"gw-a": replace(NODE, cluster=a), "gw-b": replace(NODE, cluster=b)}, **changes)
+
+
+def impaired(of: World, *pods: str) -> dict[str, tuple[str, ...]]:
+    group = replace(GROUP, pods=tuple(PodTarget(pod, NODES[pod]) for pod in pods))
+    views = [view_gateway(name, group, of) for name in ("gw-a", "gw-b")]
+    for view in (view for view in views if view.lacking):
+        assert (view.judgement, view.ready, view.answers) == (Judgement.IMPAIRED, False, True), "still a last resort"
+    return {view.name: view.lacking for view in views if view.lacking}
+
+
+CASES = {
+    "the owner's overlay is broken": ((W,), reports(missed=(W,)), reports(W), "worker"),
+    "also with a pod that never answered it": ((W,), reports(missed=(W,), expected=False), reports(W), "worker"),
+    "the only pod is on the other gateway": ((B,), reports(missed=(B,)), reports(B), "gw-b"),
+    "pods are everywhere": ((A, B, W), reports(A, missed=(B, W)), reports(B, W, missed=(A,)), "gw-b, worker"),
+    "each misses the other's pod": ((A, B), reports(A, missed=(B,)), reports(B, missed=(A,)), ""),
+    "one of them says so first": ((A, B), reports(A, missed=(B,)), reports(B), ""),
+    "a policy lets only the pod's node ping it": ((B,), reports(missed=(B,), expected=False), reports(B), ""),
+    "the pod is dead": ((W,), reports(missed=(W,)), reports(missed=(W,)), ""),
+    "the pod is dying": ((W,), reports(missed=(W,)), reports(), ""),
+    "another pod on that node answers": ((W, W2), reports(W2, missed=(W,)), reports(W, W2), ""),
+    "the pod has left the sample": ((), reports(missed=(W,)), reports(W), ""),
+    "the other has no kube-proxy": ((W,), reports(missed=(W,)), ClusterReport(False, (W,)), ""),
+    "the other agent is too old": ((W,), reports(missed=(W,)), None, ""),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_gateway_is_impaired_only_if_another_reaches_more_pods(case: str) -> None:
+    pods, a, b, nodes = CASES[case]
+    found = impaired(site(a, b), *pods)
+    assert found.pop("gw-a", ()) == ((f"it cannot reach the pods on {nodes}",) if nodes else ())
+    assert found == ({"gw-b": (NO_KUBE_PROXY,)} if b and not b.kube_proxy else {})
+
+
+def test_a_silent_gateway_does_not_vouch_for_a_pod() -> None:
+    nodes = {"gw-a": FRESH_SIGHT, "gw-b": Sight(Heartbeat.STALE)}
+    assert impaired(site(reports(missed=(B,)), reports(B), nodes=nodes), B) == {}
+
+
+def test_a_broken_ipv6_overlay_does_not_concern_an_ipv4_pool() -> None:
+    broken = site(reports(W, missed=(W6,)), reports(W, W6))
+    found = {family: list(impaired(restricted(broken, Needs(family)), W, W6)) for family in ("ipv4", "ipv6", "")}
+    assert found == {"ipv4": [], "ipv6": ["gw-a"], "": ["gw-a"]}
+
+
+@pytest.mark.parametrize("own", [True, False, None])
+@pytest.mark.parametrize("other", [True, False, None])
+def test_kube_proxy_is_required_only_if_another_gateway_has_it(own: bool | None, other: bool | None) -> None:
+    found = impaired(site(ClusterReport(own), ClusterReport(other)))
+    assert found.get("gw-a") == ((NO_KUBE_PROXY,) if (own, other) == (False, True) else None)
+
+
+def test_nothing_is_compared_outside_kubernetes() -> None:
+    assert view_gateway("gw-a", GROUP, site(ClusterReport(False), ClusterReport(True))).ready
