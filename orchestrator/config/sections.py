@@ -237,7 +237,8 @@ class Marks(Section):
 
     mask: int = setting(
         0xFF00_0000,
-        "Bits of the packet mark that bgplb may use; each edge needs one value. Other bits are left alone",
+        "Bits of the packet mark that bgplb may use; each edge needs one value. Other bits are left alone. If this "
+        "is not set, a gateway that finds Calico or Cilium uses 0x70 instead",
         allowed="1 to 16 bits in a row within 32 bits, such as 0xff000000",
         gt=0,
         lt=1 << 32,

@@ -27,7 +27,6 @@ CURES = {
     "answer-rules": "find what removes them (another routing daemon?); the agent restores them",
     "nft": "find what flushes the rules (a firewall's restart?); the agent restores them",
     "foreign-marks": "run the command shown above; bgplb leaves foreign rules alone",
-    "cni-marks": "set that mask in node-agent.yaml and restart the agent; see docs/kubernetes.md",
     "ipvs-answers": "sysctl net.ipv4.vs.snat_reroute=1, also in /etc/sysctl.d",
     "lan-reverse-path": "set the value shown above, also in /etc/sysctl.d",
     "store-loss": "change one of the two settings",

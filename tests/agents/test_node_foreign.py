@@ -6,11 +6,10 @@ import pytest
 
 from dataplane.errors import KernelTimeout
 from dataplane.host.sysctl import IPVS_REROUTE
-from dataplane.model import Link, Rule
+from dataplane.model import Rule
 from dataplane.nft.foreign import ForeignRule, Ours
-from orchestrator.agents.node import foreign_rules, preconditions
+from orchestrator.agents.node import foreign_rules
 from orchestrator.agents.node.foreign_rules import LOOK_EVERY_S, ForeignRules
-from orchestrator.config.sections import Marks
 from tests.agents.fakes import FakeNft, eventually, linux
 from tests.agents.node_world import NodeWorld, gateway
 
@@ -54,16 +53,6 @@ async def test_a_foreign_policy_rule_on_our_mark_is_named_and_left(world: NodeWo
         await eventually(lambda: "foreign-marks" in world.failed(), "the precondition failing")
         assert "ip rule del priority 900" in world.failed()["foreign-marks"]
         assert rule in world.kernel.state.rules
-
-
-@pytest.mark.parametrize("interface", ["cilium_host", "bpfin.cali"])
-async def test_a_cni_that_uses_our_mark_bits_is_named_with_a_free_mask(world: NodeWorld, interface: str) -> None:
-    async with gateway(world):
-        world.kernel.add(links=[Link(interface, "veth", 1500, "")])
-        await eventually(lambda: "cni-marks" in world.failed(), "the precondition failing")
-        assert not is_ready(world)
-        advised = Marks(mask=int(world.failed()["cni-marks"].split()[-1], 16))
-        assert not preconditions.cni_marks(Ours(frozenset(), advised.mask, frozenset()), world.kernel.state)
 
 
 async def test_all_rules_are_listed_seldom_but_found_ones_are_looked_for_each_time() -> None:

@@ -109,7 +109,7 @@ class Connections(Duty):
             self._lan.address,
             blocks,
             _CHECKER if addresses else (),
-            self._mask,
+            self._saved().mask or self._mask,
             session_addresses=addresses,
             active=() if self._restoring else tuple(sorted(own.intersection(addresses) | egress)),
             peers=peers_of(self._saved().base),

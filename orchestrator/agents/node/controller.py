@@ -4,7 +4,7 @@ Only a pool's announcement moves in a failover. Everything else is identical on 
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -13,15 +13,16 @@ from birdctl.errors import BirdError
 from birdctl.render import gateway_text
 from dataplane.errors import DataplaneError
 from dataplane.host.sysctl import IPV6_FORWARDING, IPVS_REROUTE
-from dataplane.model import Address, KernelState
+from dataplane.model import Address, KernelState, Link
 from dataplane.probe.lan import Reach
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.wireguard.port import PeerState, PeerUpdate, WireGuard
 from dataplane.wireguard.resolver import without_name
 from fsm.places import DesiredPlace
-from fsm.records import TUNNEL_KNOWN, AgentBase, NodePool, Precondition, Tunnel
+from fsm.records import TUNNEL_KNOWN, AgentBase, NodePool, PathFault, Precondition, Tunnel
 from orchestrator.agents.controller import BirdPart, Duty, Wanted
 from orchestrator.agents.families import disabled_ipv6, scoped
+from orchestrator.agents.node import marks
 from orchestrator.agents.node import preconditions as check
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.egress_state import Outside
@@ -70,7 +71,10 @@ class PoolAnswers(Duty):
         save: Callable[[NodeState], None],
     ) -> None:
         self.shell = shell
-        self._config, self._wireguard, self._reach, self._responder = config, wireguard, reach, responder
+        self._wireguard, self._reach, self._responder = wireguard, reach, responder
+        state = replace(state, mask=marks.BESIDE_CNI.mask if state.mask and marks.is_automatic(config) else 0)
+        self._config = marks.with_mask(config, state.mask)
+        self._mark_faults: tuple[PathFault, ...] = ()
         self._clock, self._problems, self._log = shell.clock, shell.problems, shell.log
         pools, faults = sound_pools(state.pools)
         self._problems.exactly(ON_DISK, faults)
@@ -112,6 +116,7 @@ class PoolAnswers(Duty):
 
     def _validated(self, received: AgentBase, before: AgentBase) -> AgentBase:
         """Return the `received` tunnel config minus invalid entries and tunnels for which no fwmark is left."""
+        received = replace(received, pods=None)  # a change of pods must cause no write to disk and no reconcile pass
         valid = self.shell.sound(received, before, partial(node_state.device_name, self._config))
         base, self._marks_error = node_state.with_room(self._config, valid)
         return base
@@ -181,6 +186,7 @@ class PoolAnswers(Duty):
         """
         self._progress += 1
         self._remove_orphans()
+        await self._avoid_cni_marks()
         await self.kept.settle()
         base = self.state.base
         self._reach.watch(sorted(self._lan_targets()), base.probe_interval_ms)
@@ -189,6 +195,21 @@ class PoolAnswers(Duty):
             await self._ensure_responder(base)
             await self.shell.reconciler.ensure_rules()
             await self._ensure_tunnels(base)
+
+    async def _avoid_cni_marks(self) -> None:
+        """Change an automatic mark mask, for good, if the interfaces show a CNI plugin that uses its bits."""
+        if not self.state.base.tunnels:
+            return  # the number of edges is not known yet, and nothing is marked
+        if self._links is None:
+            self._links = (await self.shell.kernel.netlink.read(())).links
+        if plugin := marks.must_change(self._config, self.state.base, self._links):
+            self._log("mark mask changed", mask=hex(marks.BESIDE_CNI.mask), plugin=plugin.name)
+            self.kept.soon(replace(self.state, mask=marks.BESIDE_CNI.mask))
+            self._config = marks.with_mask(self._config, self.state.mask)
+
+    def faults(self) -> Sequence[PathFault]:
+        """Return a fault if a CNI plugin uses mark bits that the agent cannot give up."""
+        return self._mark_faults
 
     async def _ensure_responder(self, base: AgentBase) -> None:
         """Set up the network namespace that answers the edges' probes.
@@ -351,6 +372,9 @@ class PoolAnswers(Duty):
         base = self.state.base
         own = {address.cidr.split("/")[0]: address.device for address in actual.addresses}
         self._lan_device, self._local_addresses = own.get(self._config.lan.address), frozenset(own)
+        self._links = actual.links
+        changes = marks.must_change(self._config, base, actual.links)  # in the next pass
+        self._mark_faults = () if changes else marks.overlap(self._config, actual.links)
         return (
             Precondition(TUNNEL_KNOWN, bool(base.tunnels), "" if base.tunnels else "no tunnel is known yet"),
             Precondition("marks", not self._marks_error, self._marks_error),
@@ -361,7 +385,6 @@ class PoolAnswers(Duty):
             scoped(check.rules(actual, wanted), lambda: check.rules(actual, node_state.without_ipv6(wanted))),
             check.in_place("nft", actual.nft, self.shell.wanted().kernel.nft, "bgplb's nft rules"),
             check.foreign_marks(ours, actual.rules, foreign),
-            *check.cni_marks(ours, actual),
             *([check.ipvs_answers(sysctls)] if IPVS_REROUTE in sysctls else []),
             *([check.lan_reverse_path(sysctls, lan)] if lan else []),
             check.store_loss(base.on_store_loss, self._config.lease.ttl_ms),
@@ -369,6 +392,8 @@ class PoolAnswers(Duty):
             Precondition("bird", "bird" not in self._problems, self._problems.get("bird")),
         )
 
+    _links: frozenset[Link] | None = None
+    """The host's interfaces at the last check."""
     _lan_device: str | None = None
     _local_addresses: frozenset[str] = frozenset()
     """All addresses of this host. They are never probed: one would always reply, even if another gateway claims it."""

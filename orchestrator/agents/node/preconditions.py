@@ -8,9 +8,6 @@ from dataplane.nft.foreign import ForeignRule, Ours
 from fsm.records import Precondition
 from orchestrator.agents.node.self_fencing import LEAST_TTL_MS
 
-CNI_MARKS = {"cilium_host": ("Cilium", 0xFFFF_0F00), "bpfin.cali": ("Calico's eBPF data plane", 0xFFF0_0000)}
-"""CNI plugins that set packet marks from eBPF, where no rule shows them: (name, bits) by an interface they create."""
-
 
 def forwarding(sysctls: Mapping[str, str], ipv6: bool) -> Precondition:
     """Check that IPv4 forwarding is on, and IPv6 forwarding too if `ipv6` is set."""
@@ -118,15 +115,6 @@ def foreign_marks(ours: Ours, rules: Iterable[Rule], found: Iterable[ForeignRule
     ]
     detail = "; ".join(problems) + f"; or change marks.mask (now {ours.mask:#x}) to other bits"
     return Precondition("foreign-marks", not problems, detail if problems else "")
-
-
-def cni_marks(ours: Ours, actual: KernelState) -> tuple[Precondition, ...]:
-    """Return a failed check if a CNI plugin uses bgplb's mark bits, which would route pod traffic into a tunnel."""
-    for plugin, bits in sorted(CNI_MARKS[link.name] for link in actual.links if link.name in CNI_MARKS):
-        if bits & ours.mask:
-            detail = f"{plugin} uses the mark bits {bits:#x}: change marks.mask from {ours.mask:#x} to 0x70"
-            return (Precondition("cni-marks", False, detail),)
-    return ()
 
 
 def _matches_our_mark(rule: Rule, ours: Ours) -> bool:

@@ -161,7 +161,8 @@ class SessionAddresses(Duty):
         if not self._pools or self._device is None:
             return Wanted()
         exempt = tuple(sorted(self._audit.exempt))
-        nft = SessionRules(self._device, self._translations(), self._config.marks.mask, self._own, exempt).ruleset()
+        self._audit.mask = self._gateway.state.mask or self._config.marks.mask
+        nft = SessionRules(self._device, self._translations(), self._audit.mask, self._own, exempt).ruleset()
         checked = [pool.spec.health_check.address for pool in self._pools.values() if pool.spec.health_check]
         return Wanted(KernelState(nft=with_checks(nft, ProbeNamespace().host_device, checked), sysctls=SYSCTLS))
 

@@ -46,7 +46,7 @@ class SessionAudit:
     """
 
     def __init__(self, netlink: Netlink, clock: Clock, mask: int, namespace: str | None = None) -> None:
-        self._netlink, self._clock, self._mask, self._namespace = netlink, clock, mask, namespace
+        self._netlink, self._clock, self.mask, self._namespace = netlink, clock, mask, namespace
         self.exempt: dict[_Path, int] = {}
         """Backends that answer this gateway's own address but not the session address, with the port tested."""
         self._tested_s: dict[_Path, float] = {}
@@ -149,7 +149,7 @@ class SessionAudit:
         Connections to backends that are exempt from SNAT do not count.
         """
         packed = {ip_address(address).packed for address in held}
-        plain = [f for f in flows if f.protocol == TCP and f.mark & self._mask and f.answered not in packed]
+        plain = [f for f in flows if f.protocol == TCP and f.mark & self.mask and f.answered not in packed]
         found = set()
         for pool in (pool for pool in pools if pool.address in held):
             network = ip_network(pool.prefix)

@@ -37,6 +37,8 @@ class NodeState:
     endpoints: Mapping[str, str] = field(default_factory=dict)
     """The endpoint last configured for each edge. It is rewritten only on a change, to preserve roaming through NAT."""
     schema: int = 1
+    mask: int = 0
+    """The mark mask that replaces the default because of a CNI plugin, or 0. After a boot, the plugin starts later."""
 
 
 def device_name(config: NodeAgentConfig, tunnel: Tunnel) -> str:

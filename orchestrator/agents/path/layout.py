@@ -13,6 +13,7 @@ from fsm.records import PathFault
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node.marks import with_mask
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 
@@ -104,6 +105,7 @@ def of_gateway(
 
     `lan` is the cluster LAN interface if conntrack sync runs on it, otherwise None.
     """
+    config = with_mask(config, state.mask)
     tunnels = {node_state.device_name(config, tunnel): tunnel for tunnel in state.base.tunnels}
     ports = [Port("BFD", "udp", BFD_PORT, device, tunnel.gateway_ipv4) for device, tunnel in tunnels.items()]
     if lan:

@@ -12,12 +12,13 @@ from dataplane.host.namespace import entered
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
 from dataplane.probe.responder import ProbeNamespace
+from orchestrator.agents.node import marks
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.state import MARK_RULE, SOURCE_RULE, NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.fakes import EDGES, base
 from tests.agents.node_world import node_pool
-from tests.contract.kernel.conftest import converge, inside, ip, need
+from tests.contract.kernel.conftest import converge, inside, ip, need, wire
 
 POOL, SERVICE, CLIENT, PORT = "192.0.2.0/26", "192.0.2.10", "198.51.100.10", 7
 TABLES = [254, 10077, 10078, 10141]
@@ -131,3 +132,30 @@ async def test_what_no_edge_asked_for_leaves_by_the_first_edge_that_is_heard(gat
         await gateway.make(gateway.wanted(silent))
         route = inside(gateway.namespace, "ip", "route", "get", CLIENT, "from", SERVICE).stdout
         assert f"dev bgplb-e{edge}" in route, (silent, route)
+
+
+CNI_MARKS = {
+    "Calico's eBPF, seen": 0x0100_0000,
+    "Calico's eBPF, bypass": 0x0300_0000,
+    "Calico's iptables, an endpoint": 0x0201_0000,
+    "Cilium, identity 300": 300 << 16 | 0xF00,
+    "Cilium, identity 600 of cluster 15 from a proxy": 600 << 16 | 0xA00 | 15,
+    "kube-proxy, masquerade": 0x4000,
+}
+
+
+async def test_beside_a_cni_its_marks_lead_into_no_tunnel_and_answers_still_do(gateway: Gateway) -> None:
+    def captured() -> set[str]:
+        lookup = "-n", gateway.namespace, "route", "get", "10.244.1.5", "mark"
+        return {name for name, mark in CNI_MARKS.items() if "bgplb-e" in ip(*lookup, hex(mark))}
+
+    await gateway.make(gateway.wanted())
+    assert captured() == CNI_MARKS.keys() - {"Calico's eBPF, bypass", "kube-proxy, masquerade"}
+    wire(gateway.namespace, "cilium_host", "cilium_net")
+    links = (await gateway.kernel.netlink.read(())).links
+    assert marks.must_change(gateway.config, base("node", "gw-a", edges=EDGES), links)
+    gateway.config = marks.with_mask(gateway.config, marks.BESIDE_CNI.mask)
+    await gateway.make(gateway.wanted())
+    assert captured() == set()
+    with gateway.asked() as (service, clients):
+        assert answered_at(service, clients, 1) == [1]

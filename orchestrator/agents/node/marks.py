@@ -1,0 +1,65 @@
+"""Keeps a gateway's packet marks apart from those of its CNI plugin. No I/O.
+
+On shared bits, bgplb's ip rules would route pod traffic into a tunnel, and its marks would corrupt the plugin's.
+"""
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from dataplane.model import Link
+from fsm.records import AgentBase, PathFault
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.sections import Marks
+
+BESIDE_CNI = Marks(mask=0x70)
+"""Bits that Calico, Cilium and kube-proxy leave alone. They have room for seven edges."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plugin:
+    """A CNI plugin, recognised by the names of its `interfaces`. Its mark `bits` are a default unless `fixed`."""
+
+    name: str
+    interfaces: re.Pattern[str]
+    bits: int
+    fixed: bool = True
+
+
+PLUGINS = (
+    Plugin("Cilium", re.compile("cilium_host"), 0xFFFF_0F00),
+    Plugin("Calico's eBPF data plane", re.compile(r"bpfin\.cali"), 0xFFF0_0000),
+    Plugin("Calico", re.compile(r"cali[0-9a-f]{11}|.+\.cali(co)?"), 0xFFFF_0000, fixed=False),
+)
+
+
+def _overlapping(config: NodeAgentConfig, links: Iterable[Link]) -> Plugin | None:
+    names = [link.name for link in links]
+    sharing = (plugin for plugin in PLUGINS if plugin.bits & config.marks.mask)
+    return next((plugin for plugin in sharing if any(map(plugin.interfaces.fullmatch, names))), None)
+
+
+def is_automatic(config: NodeAgentConfig) -> bool:
+    """Return whether the configuration leaves the mask to the agent."""
+    return "mask" not in config.marks.model_fields_set
+
+
+def with_mask(config: NodeAgentConfig, chosen: int) -> NodeAgentConfig:
+    """Return the configuration with the mask that the agent has `chosen`, if it has (`NodeState.mask`)."""
+    return config.model_copy(update={"marks": BESIDE_CNI}) if chosen and is_automatic(config) else config
+
+
+def must_change(config: NodeAgentConfig, base: AgentBase, links: Iterable[Link]) -> Plugin | None:
+    """Return the plugin for which an automatic mask must become BESIDE_CNI, unless that would leave out an edge."""
+    fits = all(BESIDE_CNI.has_room_for(tunnel.edge_index) for tunnel in base.tunnels)
+    return _overlapping(config, links) if fits and is_automatic(config) else None
+
+
+def overlap(config: NodeAgentConfig, links: Iterable[Link]) -> tuple[PathFault, ...]:
+    """Return a fault if a plugin uses the mask's bits. The gateway stays ready: its pools may well work."""
+    plugin = _overlapping(config, links)
+    if plugin is None or not (plugin.fixed or is_automatic(config)):
+        return ()
+    detail = f"{plugin.name} uses the mark bits {plugin.bits:#x}, which overlap marks.mask {config.marks.mask:#x}"
+    fix = f"set marks.mask to other bits, such as {BESIDE_CNI.mask:#x} for up to seven edges; see docs/cni.md"
+    return (PathFault("cni-marks", detail, certain=False, fix=fix),)

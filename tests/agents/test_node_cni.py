@@ -1,0 +1,75 @@
+"""How a gateway keeps its marks apart from a CNI plugin's, and what a change of the probed pods costs it."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dataplane.model import Link
+from fsm.records.cluster import PodTarget
+from orchestrator.agents.node import marks
+from orchestrator.agents.path import layout
+from tests.agents.fakes import base, eventually
+from tests.agents.node_world import NodeWorld, gateway
+
+DEFAULT, BESIDE_CNI = {(0x0100_0000, 0xFF00_0000)}, {(0x10, 0x70)}
+CILIUM = Link("cilium_host", "veth", 1500)
+BASE = base("node", "gw-a", ("192.0.2.0/26",))
+
+
+def matched(world: NodeWorld) -> set[tuple[int, int | None]]:
+    return {(rule.fwmark, rule.fwmask) for rule in world.kernel.state.rules if rule.fwmark}
+
+
+def faults(world: NodeWorld) -> list[str]:
+    report = world.seen()
+    assert report is not None and report.ready
+    return [fault.kind for fault in report.faults]
+
+
+@pytest.mark.parametrize("interface", ["cilium_host", "bpfin.cali", "vxlan.calico", "cali0123456789a"])
+async def test_an_upgraded_gateway_leaves_the_plugins_bits_and_stays_ready(tmp_path: Path, interface: str) -> None:
+    world = NodeWorld(tmp_path)
+    async with gateway(world) as agent:
+        assert matched(world) == DEFAULT
+        world.kernel.add(links=[Link(interface, "veth", 1500)])
+        await eventually(lambda: agent.shell.wake.set() or matched(world) == BESIDE_CNI, "the other mask")
+        assert faults(world) == []
+        assert layout.of_gateway(world.config, agent.state, None).tunnels == {"bgplb-e0": 0x10}
+
+
+async def test_the_choice_outlasts_a_boot_but_not_a_configured_mask(tmp_path: Path) -> None:
+    world = NodeWorld(tmp_path)
+    world.kernel.add(links=[CILIUM])
+    async with gateway(world):
+        assert matched(world) == BESIDE_CNI
+    async with gateway(booted := NodeWorld(tmp_path)):
+        assert matched(booted) == BESIDE_CNI
+    async with gateway(configured := NodeWorld(tmp_path, marks={"mask": 0x0F})) as agent:
+        assert (matched(configured), agent.state.mask) == ({(1, 0x0F)}, 0)
+
+
+@pytest.mark.parametrize(("interface", "expected"), [("cilium_host", ["cni-marks"]), ("vxlan.calico", [])])
+async def test_a_configured_mask_is_kept_and_a_certain_overlap_reported(
+    tmp_path: Path, interface: str, expected: list[str]
+) -> None:
+    world = NodeWorld(tmp_path, marks={"mask": 0xFF00_0000})
+    world.kernel.add(links=[Link(interface, "veth", 1500)])
+    async with gateway(world):
+        assert (matched(world), faults(world)) == (DEFAULT, expected)
+
+
+def test_no_edge_loses_its_mark_to_a_change_of_mask(tmp_path: Path) -> None:
+    config = NodeWorld(tmp_path).config
+    seventh, eighth = (replace(BASE, tunnels=(replace(BASE.tunnels[0], edge_index=index),)) for index in (6, 7))
+    assert marks.must_change(config, seventh, [CILIUM]) and not marks.must_change(config, eighth, [CILIUM])
+    assert [fault.kind for fault in marks.overlap(config, [CILIUM])] == ["cni-marks"]
+
+
+async def test_other_pods_cause_no_write_to_disk_and_no_reconcile_pass(tmp_path: Path) -> None:
+    world = NodeWorld(tmp_path)
+    async with gateway(world) as agent:
+        before = agent.state
+        agent.shell.wake.clear()
+        world.tell(base=replace(BASE, pods=(PodTarget("10.244.1.5", "worker"),)))
+        assert agent.state is before and not agent.shell.wake.is_set()
