@@ -15,14 +15,17 @@ KubeconfigOption = Annotated[
 GroupOption = Annotated[
     str, typer.Option("--api-group", envvar="BGPLB_API_GROUP", metavar="DOMAIN", help="API group of bgplb's CRDs.")
 ]
-_GROUP = "networking.example.net"
+DEFAULT_GROUP = "networking.example.net"
 
 
 def enrol(
     node: Annotated[str, typer.Option("--node", envvar="NODE_NAME", metavar="NAME", help="This node's name.")],
     folder: Annotated[Path, typer.Option("--folder", metavar="DIR", help="Folder for key and certificates.")] = ETC,
     kubeconfig: KubeconfigOption = None,
-    group: GroupOption = _GROUP,
+    group: GroupOption = DEFAULT_GROUP,
+    at_start: Annotated[
+        bool, typer.Option("--renew-at-start", help="Also replace a certificate that is not due: it may be revoked.")
+    ] = False,
 ) -> None:
     """Get this node's certificate for etcd from the cluster, and renew it before it expires.
 
@@ -35,7 +38,7 @@ def enrol(
     """
     from orchestrator.wiring import enrolment
 
-    _run("enrolment", node, enrolment.enrol(node, folder, kubeconfig, group))
+    run_until_signal("enrolment", node, enrolment.enrol(node, folder, kubeconfig, group, at_start))
 
 
 def enroller(
@@ -46,7 +49,7 @@ def enroller(
     ] = "bgplb-nodes",
     kubeconfig: KubeconfigOption = None,
     config: ConfigOption = None,
-    group: GroupOption = _GROUP,
+    group: GroupOption = DEFAULT_GROUP,
 ) -> None:
     """Issue certificates and etcd users to the gateways of a cluster. Runs until SIGTERM.
 
@@ -62,10 +65,11 @@ def enroller(
         raise CliError(Exit.BAD_INPUT, "etcd.ca: required: the CA certificate that signs node certificates")
     from orchestrator.wiring import enrolment
 
-    _run("enroller", namespace, enrolment.enroller(section, authority, namespace, kubeconfig, group))
+    run_until_signal("enroller", namespace, enrolment.enroller(section, authority, namespace, kubeconfig, group))
 
 
-def _run(role: str, name: str, main: Coroutine[Any, Any, int]) -> NoReturn:
+def run_until_signal(role: str, name: str, main: Coroutine[Any, Any, int]) -> NoReturn:
+    """Run the main coroutine of an enrolment pod without privileges, and exit with its code."""
     from orchestrator.daemon import log
     from orchestrator.daemon.hardening import ORCHESTRATOR
     from orchestrator.daemon.process import run

@@ -94,7 +94,7 @@ class Environment:
     user: Callable[[], str] = _user
     is_root: Callable[[], bool] = lambda: os.geteuid() == 0
     etc: Path = ETC
-    run: Path = RUN
+    run: Path = field(default_factory=lambda: Path(os.environ.get("BGPLB_RUN_DIR") or RUN))
 
 
 def environment(ctx: typer.Context) -> Environment:

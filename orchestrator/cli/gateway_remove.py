@@ -11,6 +11,7 @@ from orchestrator.cli.host_setup import as_root
 
 if TYPE_CHECKING:
     from orchestrator.site.description import Site
+    from orchestrator.site.join.access import Access
 
 POLL_S = 0.5
 
@@ -32,6 +33,8 @@ def remove(
 
     The gateway loses its etcd user, its tunnel, conntrack sync and certificate renewal. It need not be reachable.
     Another host may then join under its name. Safe to run again.
+
+    In Kubernetes, remove the node's gateway label first.
 
     \b
     Examples:
@@ -56,6 +59,11 @@ def remove(
         site, login, registry = load(file, Site), file.with_name("etcd-root.yaml"), Registry(env.etc / RECORDS)
         etcd, folder = cli_config(env, login).etcd, file.parent / site.manifests
         access = Access(etcd.endpoints, env.clock, read_tls(etcd))
+        if site.kubernetes:
+            _remove_node(env, login, access, gateway, force)
+            _await_edges(env, login, gateway, timeout_s)
+            print(f"{gateway}'s access is revoked; it enrols again if an EdgeGateway selects it")
+            return
         known = {*registry.read().gateways, *(each.name for each in site.gateways)}
         known |= {name for group in read_now(folder).edge_gateways for name in group.gateways}
         if not (asyncio.run(access.users(gateway)) or gateway in known or _tunnels(env, login, gateway)):
@@ -75,6 +83,25 @@ def remove(
         print(f"{gateway} is removed and its access revoked; 'bgplb reset' on that host cleans it up")
         if site.join is None or len(site.orchestrators) > 1:
             print(f"next: bgplb site apply {file}, to bring the changed manifest to all orchestrators")
+
+
+def _remove_node(env: Environment, login: Path, access: "Access", gateway: str, force: bool) -> None:
+    """Revoke the access of a Kubernetes node. Which nodes are gateways is decided in the cluster."""
+    import asyncio
+
+    from orchestrator.site.join.registry import Registry
+    from orchestrator.site.server import GATEWAY_LABEL, RECORDS
+
+    if not force and any(each["name"] == gateway for each in _status(env, login)["gateways"]):
+        fix = f"run 'kubectl label node {gateway} {GATEWAY_LABEL}-' first, or cut it off now with --force"
+        raise CliError(Exit.REFUSED, f"an EdgeGateway in the cluster still selects {gateway}; {fix}")
+    with (registry := Registry(env.etc / RECORDS)).locked() as records:
+        nodes = records.cluster.nodes if records.cluster else {}
+        if nodes.pop(gateway, None):  # first, or the cluster's next request would create its etcd user again
+            registry.save(records)
+        elif not (asyncio.run(access.users(gateway)) or _tunnels(env, login, gateway)):
+            raise CliError(Exit.NOT_FOUND, f"{gateway} is not a gateway of this site; nothing to remove")
+        asyncio.run(access.revoke(gateway))
 
 
 def _check_name(gateway: str) -> None:

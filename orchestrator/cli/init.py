@@ -16,7 +16,7 @@ from orchestrator.cli import host_setup, site, site_join
 from orchestrator.cli.environment import CliError, Environment, Exit, environment
 from orchestrator.cli.etcd_site import await_member
 from orchestrator.cli.host_setup import OpenFirewallOption, unicast
-from orchestrator.cli.token import DEFAULT_TTL, join_command, parse_ttl
+from orchestrator.cli.token import DEFAULT_TTL, HAS_CLUSTER, has_cluster, join_command, parse_ttl
 
 if TYPE_CHECKING:
     from orchestrator.doctor.finding import Finding
@@ -48,6 +48,9 @@ def init(
         typer.Option("--port", metavar="PORT", min=1, max=65535, help="TCP port for joining. Default: 7443."),
     ] = None,
     open_firewall: OpenFirewallOption = False,
+    kubernetes: Annotated[
+        bool, typer.Option("--kubernetes", help="Serve a Kubernetes cluster, and print the helm command for it.")
+    ] = False,
 ) -> None:
     """Make this host the server of a new site, and print the command that joins a gateway.
 
@@ -55,10 +58,13 @@ def init(
     /etc/bgplb/manifests. Running it again applies site.yaml, completes an interrupted run and prints a new token.
     'bgplb reset' undoes it.
 
+    With --kubernetes, the orchestrators, the gateways and the manifests are in a cluster, which only dials out.
+
     \b
     Examples:
       bgplb init --open-firewall
       bgplb init --address edge.example.net
+      bgplb init --kubernetes --open-firewall
     """
     env = environment(ctx)
     with host_setup.as_root(env):
@@ -71,24 +77,40 @@ def init(
         if (server := read_server(env.etc)) is None:
             host = _describe_host(name, address, local_address)
             host_setup.require_unconfigured(env)
-            text = site_text(host, Join(host=host.name, port=port or JOIN_PORT))
+            text = site_text(host, Join(host=host.name, port=port or JOIN_PORT, kubernetes=kubernetes))
+        elif kubernetes and not server.kubernetes:
+            text = "--kubernetes: this server was set up without it; to start over, run 'bgplb reset'"
+            raise CliError(Exit.REFUSED, text)
         else:
             _check_unchanged(server, name, address, local_address, port)
         join_port = server.port if server else port or JOIN_PORT
+        kubernetes = server.kubernetes if server else kubernetes
         etcd_is_ours = server is not None and (env.etc / RECORD).exists()
-        units = asyncio.run(_check_host(env, None if etcd_is_ours else join_port))
+        units = asyncio.run(_check_host(env, None if etcd_is_ours else join_port, kubernetes))
         with host_setup.exclusive(env):
             if not (file := env.etc / SITE_FILE).exists():
                 file.parent.mkdir(exist_ok=True)
                 atomic_file.write(file, text.encode(), mode=0o644)
             server = host_setup.require_server(env)
             _set_up(env, server, units)
-            openings = _openings(server)
+            openings = _openings(env, server)
             host_setup.check_firewall(env, openings, add=open_firewall)
         public = ", ".join(f"{each.protocol.upper()} {each.ports('-')}" for each in openings if not each.in_tunnel)
         print(f"\n{server.name} is running at {server.endpoint}. A provider's firewall must allow {public}.")
-        command = join_command(env, parse_ttl(DEFAULT_TTL)) + (" --open-firewall" if open_firewall else "")
-        print(f"Run this on each gateway within {DEFAULT_TTL}:\n\n    {command}")
+        print(_next_steps(env, server, open_firewall))
+
+
+def _next_steps(env: Environment, server: "Server", open_firewall: bool) -> str:
+    """Return the commands for the gateways or the cluster, with a new token if they need one."""
+    from orchestrator.site.server import LABEL_COMMAND
+
+    if has_cluster(env):
+        return f"note: {HAS_CLUSTER}"
+    command = join_command(env, parse_ttl(DEFAULT_TTL))
+    if server.kubernetes:
+        text = f"Run this for the cluster within {DEFAULT_TTL}, with your image and gateway nodes"
+        return f"{text}:\n\n    {command}\n    {LABEL_COMMAND}"
+    return f"Run this on each gateway within {DEFAULT_TTL}:\n\n    {command}{' --open-firewall' * open_firewall}"
 
 
 def _endpoint(address: str) -> str:
@@ -144,7 +166,7 @@ def _check_unchanged(server: "Server", *given: object) -> None:
             raise CliError(Exit.REFUSED, text)
 
 
-async def _check_host(env: Environment, new_port: int | None) -> dict[str, str]:
+async def _check_host(env: Environment, new_port: int | None, kubernetes: bool = False) -> dict[str, str]:
     """Check the prerequisites and return the unit files to install. `new_port` is the join port on a first run."""
     from orchestrator.site import preflight, systemd
     from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT
@@ -162,7 +184,8 @@ async def _check_host(env: Environment, new_port: int | None) -> dict[str, str]:
         if new_port in (CLIENT_PORT, PEER_PORT) or _in_use(new_port):
             raise CliError(Exit.REFUSED, f"TCP port {new_port} is in use; choose another with --port")
     own = systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE
-    return await systemd.missing_units((*UNITS["orchestrator"], *UNITS["edge-agent"], *own))
+    control = ("etcd",) if kubernetes else UNITS["orchestrator"]
+    return await systemd.missing_units((*control, *UNITS["edge-agent"], *own))
 
 
 def _in_use(port: int) -> bool:
@@ -190,7 +213,9 @@ def _set_up(env: Environment, server: "Server", units: dict[str, str]) -> None:
     server.manifests.mkdir(exist_ok=True)
     shutil.chown(server.manifests, group=systemd.JOIN_USER)
     server.manifests.chmod(0o775)
-    if not group.exists() and not (records.exists() and valid_manifests(server.manifests).edge_gateways):
+    if not (
+        server.kubernetes or group.exists() or (records.exists() and valid_manifests(server.manifests).edge_gateways)
+    ):
         atomic_file.write(group, group_text(server).encode(), mode=0o644)
     records.mkdir(mode=0o700, exist_ok=True)
     for path in (records, *records.iterdir()):
@@ -203,13 +228,13 @@ def _set_up(env: Environment, server: "Server", units: dict[str, str]) -> None:
     site_join.install_and_start(env, machine)
     if step := await_member(env, machine):
         raise CliError(Exit.UNREACHABLE, f"etcd has no quorum; next: {step}")
-    site_join.wait_until_healthy(env, server.name, lambda: _unready(env))
+    site_join.wait_until_healthy(env, server.name, lambda: _unready(env, server))
     if step := site.update_etcd(env, plan, file):
         print(f"next: {step}")
     asyncio.run(_start_endpoint(env, server))
 
 
-def _unready(env: Environment) -> "list[Finding]":
+def _unready(env: Environment, server: "Server") -> "list[Finding]":
     """Return a failed check if etcd, the leader or the edge agent is not up yet. Ignores pools and the firewall."""
     from orchestrator.cli.status import status_now
     from orchestrator.doctor.finding import fail
@@ -218,9 +243,13 @@ def _unready(env: Environment) -> "list[Finding]":
         status = status_now(env, None, None, None)
     except CliError:
         return [fail("etcd", "etcd does not answer yet", "journalctl -u etcd shows why")]
-    if not status.get("leader"):
+    if not server.kubernetes and not status.get("leader"):
         return [fail("orchestrator", "no orchestrator leads yet", "journalctl -u bgplb-orchestrator shows why")]
-    if not any(edge["agent"] == "fresh" for edge in status["edges"]):
+    # Until a cluster has joined, no EdgeGateway lists the edge.
+    edges = (
+        [each for each in status.get("agents", ()) if each["role"] == "edge"] if server.kubernetes else status["edges"]
+    )
+    if not any(edge["agent"] == "fresh" for edge in edges):
         return [fail("edge", "the edge agent has not registered yet", "journalctl -u bgplb-edge-agent shows why")]
     return []
 
@@ -235,15 +264,23 @@ async def _start_endpoint(env: Environment, server: "Server") -> None:
     await Client(server.address, server.port).fetch_ca(ca_pin(env))
 
 
-def _openings(server: "Server") -> "list[Opening]":
+def _openings(env: Environment, server: "Server") -> "list[Opening]":
+    from orchestrator.intent.groups import TunnelSettings
     from orchestrator.site.etcd.settings import CLIENT_PORT
     from orchestrator.site.firewall import BFD, BGP, Opening
     from orchestrator.site.gateway_lists import valid_manifests
+    from orchestrator.site.join.registry import Registry
+    from orchestrator.site.server import RECORDS
 
+    if server.kubernetes:
+        cluster = Registry(env.etc / RECORDS).read().cluster
+        groups = [(TunnelSettings().port_base, len(cluster.nodes) if cluster else 0)]
+    else:
+        listed = valid_manifests(server.manifests).edge_gateways
+        groups = [(group.port_base, len(group.gateways)) for group in listed if group.name == server.group]
     version = ip_address(server.address).version
     tunnels = [
-        Opening("udp", group.port_base, (len(group.gateways) // GATEWAY_PORTS + 1) * GATEWAY_PORTS, version=version)
-        for group in valid_manifests(server.manifests).edge_gateways
-        if group.name == server.group
+        Opening("udp", first, (gateways // GATEWAY_PORTS + 1) * GATEWAY_PORTS, version=version)
+        for first, gateways in groups
     ]
     return [*(Opening("tcp", port, version=version) for port in (server.port, CLIENT_PORT)), *tunnels, BGP, BFD]

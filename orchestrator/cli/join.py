@@ -81,15 +81,21 @@ def join(
         print(f"{member.name} has joined {client}. When all gateways have, run 'bgplb expose' on the server.")
 
 
-def _parse(server: str, token: str | None) -> "tuple[Client, Token | None]":
+def parse_server(server: str) -> "Client":
+    """Parse the argument SERVER. Raises CliError."""
     from orchestrator.site.join.client import Client
-    from orchestrator.site.join.protocol import Token
 
     try:
-        client = Client.parse(server)
+        return Client.parse(server)
     except ValueError:
         text = f"SERVER {server[:24]!r}: must be an IP address or a host name, with an optional :PORT"
         raise CliError(Exit.BAD_INPUT, text) from None
+
+
+def _parse(server: str, token: str | None) -> "tuple[Client, Token | None]":
+    from orchestrator.site.join.protocol import Token
+
+    client = parse_server(server)
     try:
         return client, None if token is None else Token.parse(token)
     except ValueError as error:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from orchestrator.site.join.registry import Registry
 
 DEFAULT_TTL, MAX_TTL = "24h", timedelta(days=365)
+HAS_CLUSTER = "a cluster has joined, and needs no further token; to replace it, run 'bgplb cluster remove' first"
+HELM = "helm install bgplb deploy/kubernetes/chart --namespace bgplb-system --create-namespace --set image=IMAGE"
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Create, list and revoke join tokens.")
 
@@ -33,12 +35,18 @@ def create(
 ) -> None:
     """Create a token, and print the join command with it. The server keeps only its digest.
 
+    After 'bgplb init --kubernetes' it prints a helm command, and the token admits one cluster.
+
     \b
     Example:
       bgplb token create --ttl 30m --uses 1
     """
     env = environment(ctx)
     with as_root(env):
+        if require_server(env).kubernetes and (uses or name):
+            raise CliError(Exit.BAD_INPUT, "--uses and --name are for gateways; this server's tokens admit one cluster")
+        if has_cluster(env):
+            raise CliError(Exit.REFUSED, HAS_CLUSTER)
         print(join_command(env, parse_ttl(ttl), uses or 0, "" if name is None else host_name(name)))
 
 
@@ -76,7 +84,7 @@ def list_tokens(
 def revoke(
     ctx: typer.Context, token: Annotated[str, typer.Argument(metavar="ID", help="A token's ID, or the whole token.")]
 ) -> None:
-    """Revoke a token. Gateways that have used it stay; 'bgplb gateway remove' removes them.
+    """Revoke a token. What has joined with it stays until 'bgplb gateway remove' or 'bgplb cluster remove'.
 
     \b
     Example:
@@ -117,10 +125,18 @@ def join_command(env: Environment, ttl: timedelta, uses: int = 0, name: str = ""
     server, registry = require_server(env), _registry(env)
     token = Token(secrets.token_hex(4), secrets.token_hex(16), ca_pin(env))
     with registry.locked() as records:
-        records.add_token(token, today(env), ttl, uses, name)
+        records.add_token(token, today(env), ttl, 1 if server.kubernetes else uses, name, cluster=server.kubernetes)
         registry.save(records)
+    if server.kubernetes:
+        values = f"server={Client(server.endpoint, server.port)}", f"token={token.text()}"
+        return " ".join([HELM, *(f"--set {shlex.quote(value)}" for value in values)])
     words = ["bgplb", "join", str(Client(server.endpoint, server.port)), "--token", token.text()]
     return shlex.join([*words, "--name", name] if name else words)
+
+
+def has_cluster(env: Environment) -> bool:
+    """Return whether a Kubernetes cluster has joined this server."""
+    return _registry(env).read().cluster is not None
 
 
 def _registry(env: Environment) -> "Registry":

@@ -1,16 +1,18 @@
 """The enroller: issues etcd client certificates to gateway nodes and creates their etcd users.
 
-Only the enroller holds the CA key and etcd's root credentials. Certificates last for months, so failover does not
-depend on it.
+It either holds the CA key and etcd's root credentials, or relays requests to a server that does. Certificates last for
+months, so failover does not depend on it.
 """
 
 import asyncio
 import base64
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from datetime import datetime
 from typing import Never
 
 import structlog
+from cryptography import x509
 from msgspec.json import Decoder
 
 from fsm.ports import Clock
@@ -21,27 +23,25 @@ from orchestrator.kube.resources import PEERS, Json, Object
 from orchestrator.store.port import StoreError
 
 AGAIN_S = 5.0
-"""The retry delay after an error from the API server or etcd."""
+"""The retry delay after an error from the API server, etcd or the server."""
+
+Issue = Callable[[str, x509.CertificateSigningRequest], Awaitable[bytes]]
+"""Creates a node's etcd user, and returns its certificate followed by the CA's. Raises ApiError, NotNow, StoreError."""
 
 
-class Enroller:
-    """Issues etcd client certificates by signing the CertificateSigningRequests of gateway nodes.
+class NotNow(Exception):
+    """The server is unreachable or refuses; the request stays pending."""
+
+
+class Approver:
+    """Answers the CertificateSigningRequests of gateway nodes with etcd client certificates.
 
     A node counts as a gateway if it has a TunnelPeer object, which shows that an EdgeGateway selects it.
     """
 
-    def __init__(
-        self,
-        api: Api,
-        clock: Clock,
-        authority: Authority,
-        admit: Callable[[str], Awaitable[None]],
-        today: Callable[[], datetime],
-        namespace: str,
-    ) -> None:
-        """Set up the enroller. `admit` creates a node's etcd user; `namespace` is where the node agents' pods run."""
-        self._api, self._clock, self._ca = api, clock, authority
-        self._admit, self._today, self._namespace = admit, today, namespace
+    def __init__(self, api: Api, clock: Clock, issue: Issue, namespace: str) -> None:
+        """Set up the approver. `namespace` is where the nodes' enrolment pods run."""
+        self._api, self._clock, self._issue, self._namespace = api, clock, issue, namespace
         self._wake = asyncio.Event()
         selector = f"spec.signerName={api.in_group(SIGNER)}"
         self._requests = Followed(api, REQUESTS, Decoder(Request).decode, clock, self._changed, selector=selector)
@@ -53,19 +53,24 @@ class Enroller:
 
     async def run(self) -> Never:
         """Process certificate requests until cancelled."""
+        failed: dict[str, str] = {}
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._requests.run())
             tasks.create_task(self._peers.run())
             while True:
                 await self._wake.wait()
                 self._wake.clear()
+                before, failed = failed, {}
                 for request in list(self._pending()):
                     try:
                         await self._process(request)
-                    except (ApiError, StoreError) as error:
-                        self._log.warning("enrolment failed; retrying", request=request.metadata.name, error=str(error))
-                        self._wake.set()
-                if self._wake.is_set():
+                    except (ApiError, NotNow, StoreError) as error:
+                        name = request.metadata.name
+                        failed[name] = str(error)
+                        if before.get(name) != failed[name]:
+                            self._log.warning("enrolment failed; retrying", request=name, error=str(error))
+                if failed:
+                    self._wake.set()
                     await self._clock.sleep(AGAIN_S)
 
     def _pending(self) -> Iterator[Request]:
@@ -78,19 +83,29 @@ class Enroller:
         name = request.metadata.name
         try:
             node, csr = judged(request, self._namespace)
+            if all(peer.spec.get("nodeName") != node for peer in self._peers.objects.values()):
+                return  # leave it pending until an EdgeGateway selects the node
+            if self._is_superseded(request, node):
+                raise Unfit(f"node {node} has made a newer request")
         except Unfit as why:
             self._log.warning("denied", request=name, why=str(why))
             if not request.is_said("Approved"):
                 await self._set_condition(name, "Denied", "Unfit", str(why))
             return
-        if all(peer.spec.get("nodeName") != node for peer in self._peers.objects.values()):
-            return  # leave it pending until an EdgeGateway selects the node
-        await self._admit(node)
+        certificate = base64.b64encode(await self._issue(node, csr)).decode()
         if not request.is_said("Approved"):
             await self._set_condition(name, "Approved", "NodeProven", f"its token is from node {node}")
-        certificate = base64.b64encode(self._ca.sign(csr, self._today())).decode()
         await self._patch(f"{name}/status", {"certificate": certificate})
         self._log.info("enrolled", node=node, request=name)
+
+    def _is_superseded(self, request: Request, node: str) -> bool:
+        """Whether the node has asked again. Issuing for the key it had before a reinstallation would lock it out."""
+        for other in self._requests.objects.values():
+            if other.metadata.creation_timestamp > request.metadata.creation_timestamp:
+                with suppress(Unfit):
+                    if judged(other, self._namespace)[0] == node:
+                        return True
+        return False
 
     async def _set_condition(self, name: str, kind: str, reason: str, message: str) -> None:
         condition = {"type": kind, "status": "True", "reason": reason, "message": message}
@@ -99,3 +114,22 @@ class Enroller:
     async def _patch(self, subpath: str, status: Json) -> None:
         path, content = f"{REQUESTS.path}/{subpath}", "application/merge-patch+json"
         self._requests.learn(await self._api.call("PATCH", path, body={"status": status}, content=content))
+
+
+class Enroller(Approver):
+    """An approver that signs with the CA's key. `admit` creates a node's etcd user."""
+
+    def __init__(
+        self,
+        api: Api,
+        clock: Clock,
+        authority: Authority,
+        admit: Callable[[str], Awaitable[None]],
+        today: Callable[[], datetime],
+        namespace: str,
+    ) -> None:
+        async def issue(node: str, csr: x509.CertificateSigningRequest) -> bytes:
+            await admit(node)
+            return authority.sign(csr, today())
+
+        super().__init__(api, clock, issue, namespace)

@@ -39,13 +39,14 @@ class Enrolment:
         self._key, self._certificate, self._ca = (folder / name for name in ("etcd.key", "etcd.pem", "ca.pem"))
         self._log = structlog.get_logger()
 
-    async def run(self) -> Never:
-        """Request a certificate whenever it is missing or due for renewal, until cancelled."""
+    async def run(self, at_start: bool = False) -> Never:
+        """Request a certificate whenever it is missing or due for renewal, and once `at_start`, until cancelled."""
         while True:
             wait_s = ASK_EVERY_S
-            while self._is_due():
+            while at_start or self._is_due():
                 try:
                     await self._renew()
+                    at_start = False
                 except (ApiError, Unfit) as error:
                     self._log.warning("no certificate yet", error=str(error))
                     await self._clock.sleep(wait_s)

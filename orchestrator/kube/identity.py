@@ -26,6 +26,7 @@ NODE_CLAIM = "authentication.kubernetes.io/node-name"
 USAGES = ("client auth", "digital signature")
 USER = "bgplb-node-"
 """The prefix of a node agent's etcd user name."""
+MAX_COMMON_NAME = 64
 LIFETIME = timedelta(days=90)
 CLOCKS_DIFFER = timedelta(minutes=5)
 
@@ -86,8 +87,15 @@ def _private(key: bytes) -> ec.EllipticCurvePrivateKey:
 
 
 def asked_by(node: str, key: bytes) -> bytes:
-    """Build the node's CSR in PEM format. Raises Unfit if `key` is not an EC private key."""
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, USER + node)])
+    """Build the node's CSR in PEM format. Raises Unfit if `key` is not an EC private key, or the name is too long."""
+    if len(USER + node) > MAX_COMMON_NAME:
+        raise Unfit(f"the node's name {node}: must have at most {MAX_COMMON_NAME - len(USER)} characters")
+    return request_for(USER + node, key)
+
+
+def request_for(common_name: str, key: bytes) -> bytes:
+    """Build a CSR in PEM format. Raises Unfit if `key` is not an EC private key."""
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     csr = x509.CertificateSigningRequestBuilder().subject_name(name).sign(_private(key), hashes.SHA256())
     return csr.public_bytes(Encoding.PEM)
 
@@ -123,7 +131,7 @@ def judged(request: Request, namespace: str) -> tuple[str, x509.CertificateSigni
         raise Unfit("spec.request: must be signed with its own key")
     if extensions or not isinstance(key, ec.EllipticCurvePublicKey) or key.curve.name != "secp256r1":
         raise Unfit("spec.request: must have a P-256 key and no extensions")
-    if csr.subject != x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, USER + nodes[0])]):
+    if [(part.oid, part.value) for part in csr.subject] != [(NameOID.COMMON_NAME, USER + nodes[0])]:
         raise Unfit(f"spec.request: the subject must be CN={USER}{nodes[0]}, since its token is from node {nodes[0]}")
     return nodes[0], csr
 

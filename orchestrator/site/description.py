@@ -59,6 +59,11 @@ class Join(Section):
     )
     port: int = setting(JOIN_PORT, "TCP port for joining and renewal", allowed="1 to 65535", ge=1, le=65535)
     group: Name = setting("default", "EdgeGateway that new gateways are added to", allowed=NAME_RULE)
+    kubernetes: bool = setting(
+        False,
+        "A cluster joins instead of gateways and runs the orchestrators; the hosts in `orchestrators` run only etcd",
+        allowed="true or false",
+    )
 
 
 class Site(Section):
@@ -99,6 +104,11 @@ class Site(Section):
         min_length=1,
     )
     join: Join | None = setting(None, "Joining by token; `bgplb init` writes this", allowed="a mapping with host")
+
+    @property
+    def kubernetes(self) -> bool:
+        """Whether the orchestrators, gateways and manifests are in a Kubernetes cluster."""
+        return self.join is not None and self.join.kubernetes
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:

@@ -94,6 +94,7 @@ class Plan:
                 "agent": {"role": agents[0], **pair(f"{OWN}{USERS[agents[0]]}-{name}")} if agents else None,
                 "lan": lans[0].model_dump(exclude={"name"}) if lans else None,
                 "manifests": self.manifests if is_orchestrator and not has_folder else {},
+                "kubernetes": is_orchestrator and self.site.kubernetes,
             }
         )
 
@@ -101,6 +102,8 @@ class Plan:
 def read(file: Path) -> Plan:
     """Load and validate a site file and its manifests. Raises ConfigError listing every problem."""
     site = load(file, Site)
+    if site.kubernetes:
+        return Plan(site, {}, ())
     folder = file.parent / site.manifests
     intent = read_now(folder)
     if not intent.ok:

@@ -84,6 +84,7 @@ class Machine(Section):
     manifests: dict[ManifestName, str] = setting(
         {}, "Manifests, by file name", allowed="names such as web.yaml, without a folder, each with a text"
     )
+    kubernetes: bool = setting(False, "The orchestrators run in a cluster instead", allowed="true or false")
 
     @model_validator(mode="after")
     def _check_role_fields(self) -> Self:
@@ -97,7 +98,7 @@ class Machine(Section):
         if not is_orchestrator:
             errors += [
                 (each, f"left out where role is {self.role}")
-                for each in ("operator", "manifests", "agent")
+                for each in ("operator", "manifests", "agent", "kubernetes")
                 if getattr(self, each)
             ]
         elif self.name not in {each.name for each in self.orchestrators}:
@@ -117,12 +118,14 @@ class Machine(Section):
     @property
     def roles(self) -> tuple[Role, ...]:
         """The daemons that the host runs."""
-        return (self.role,) if self.agent is None else (self.role, self.agent.role)
+        own = () if self.kubernetes else (self.role,)
+        return own if self.agent is None else (*own, self.agent.role)
 
     @property
     def units(self) -> dict[str, str]:
         """The host's systemd units in starting order, mapped to the package that provides them."""
-        return {unit: package for role in self.roles for unit, package in UNITS[role].items()}
+        etcd = {"etcd": UNITS["orchestrator"]["etcd"]} if self.kubernetes else {}
+        return etcd | {unit: package for role in self.roles for unit, package in UNITS[role].items()}
 
     @property
     def address(self) -> str | None:

@@ -3,6 +3,7 @@
 import os
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from orchestrator.config.files import load
 from orchestrator.intent.manifests import GROUP
@@ -11,6 +12,8 @@ from orchestrator.site.host_bundle import MANIFESTS, as_yaml
 
 SITE_FILE, RECORDS, GROUP_FILE = "site/site.yaml", "join", f"{MANIFESTS}/gateways.yaml"
 """Paths within the configuration directory."""
+GATEWAY_LABEL = f"{GROUP}/gateway"
+LABEL_COMMAND = f"kubectl label node NODE {GATEWAY_LABEL}=true"
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +27,11 @@ class Server:
     group: str
     manifests: Path
     site: Site
+
+    @property
+    def kubernetes(self) -> bool:
+        """Whether a Kubernetes cluster joins this server, instead of single gateways."""
+        return self.site.kubernetes
 
 
 def read_server(etc: Path) -> Server | None:
@@ -44,22 +52,26 @@ def site_text(host: Decider, join: Join) -> str:
         "gateways": [],
         "operators": [{"name": "admin", "machine": host.name}],
         "manifests": f"../{MANIFESTS}",
-        "join": join.model_dump(),
+        "join": join.model_dump(exclude=None if join.kubernetes else {"kubernetes"}),
     }
     return (
         f"# After a change, run 'bgplb init' again. Gateways that join by token are not listed here.\n{as_yaml(site)}"
     )
 
 
-def group_text(server: Server) -> str:
+def group_manifest(server: Server) -> dict[str, Any]:
     """Return the EdgeGateway manifest of a new server."""
+    members: dict[str, Any] = {"nodeSelector": {GATEWAY_LABEL: "true"}} if server.kubernetes else {"gateways": []}
     spec = {
         "edges": [{"name": server.name, "endpoint": server.endpoint, "asn": 64512}],
-        "gateways": [],
+        **members,
         "gatewayASN": 64513,
         "failover": {"profile": "wan"},
     }
-    group = {"apiVersion": f"{GROUP}/v1alpha1", "kind": "EdgeGateway", "metadata": {"name": server.group}, "spec": spec}
-    return (
-        f"# Edits apply at once. 'bgplb join' and 'bgplb gateway remove' change only spec.gateways.\n{as_yaml(group)}"
-    )
+    return {"apiVersion": f"{GROUP}/v1alpha1", "kind": "EdgeGateway", "metadata": {"name": server.group}, "spec": spec}
+
+
+def group_text(server: Server) -> str:
+    """Return the first file in a new server's manifest folder."""
+    head = "# Edits apply at once. 'bgplb join' and 'bgplb gateway remove' change only spec.gateways."
+    return f"{head}\n{as_yaml(group_manifest(server))}"

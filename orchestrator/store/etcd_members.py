@@ -220,11 +220,15 @@ class Members:
         try:
             await member.connected(limit_s)
         except NotConnected as error:
-            self._log_in.look_again()
-            tls = self._log_in.login.tls
-            if member.tls != tls:
-                await member.renew(tls)
+            await self._reload(member)
             raise NotConnected(f"{error}{self._log_in.unreadable}") from error
+
+    async def _reload(self, member: Member) -> None:
+        """Read the credential files again, and reconnect to the member if its certificates have changed."""
+        self._log_in.look_again()
+        tls = self._log_in.login.tls
+        if member.tls != tls:
+            await member.renew(tls)
 
     async def metadata(self, member: Member) -> Metadata:
         """Return a request's gRPC metadata, logging in first if needed. Raises AioRpcError, `Refused`, `NotConnected`.
@@ -283,6 +287,8 @@ class Members:
                 if wants_new_token(error) and self._log_in.login.username is not None:
                     self.forget_token()
                 elif (final := final_error(error, what, member.endpoint, lease_id)) is not None:
+                    if isinstance(final, Refused):  # a revoked certificate may have been replaced
+                        await self._reload(member)
                     raise final from error
                 elif write and sent and not surely_not_applied(error):
                     self.rotate(member)

@@ -41,18 +41,19 @@ async def enroller(
             await access.close()
 
     signer = Enroller(api, clock, Authority(etcd.ca.read_bytes(), read_secret(authority)), admit, today, namespace)
-    return await _run_until_signal(api, asyncio.create_task(signer.run()))
+    return await serve(api, asyncio.create_task(signer.run()))
 
 
-async def enrol(node: str, folder: Path, kubeconfig: Path | None, group: str = GROUP) -> int:
+async def enrol(node: str, folder: Path, kubeconfig: Path | None, group: str = GROUP, at_start: bool = False) -> int:
     """Obtain and renew this node's certificate in `folder` until SIGTERM."""
     api = Api(kubeconfig, group)
-    return await _run_until_signal(api, asyncio.create_task(Enrolment(api, BootClock(), node, folder, today).run()))
+    return await serve(api, asyncio.create_task(Enrolment(api, BootClock(), node, folder, today).run(at_start)))
 
 
-async def _run_until_signal(api: Api, task: "asyncio.Task[None]") -> int:
+async def serve(api: Api, *tasks: "asyncio.Task[None]") -> int:
+    """Wait until SIGTERM or the failure of a task, then cancel the tasks and close `api`."""
     try:
-        await first_end(task, asyncio.create_task(until_signalled().wait()))
+        await first_end(*tasks, asyncio.create_task(until_signalled().wait()))
     finally:
         await api.close()
     return DONE

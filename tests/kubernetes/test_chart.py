@@ -35,7 +35,7 @@ def test_the_base_is_fresh() -> None:
 @pytest.mark.parametrize(
     ("option", "said"),
     [
-        ("orchestrators=2", "at '/orchestrators': value must be one of 0, 3"),
+        ("orchestrators=4", "at '/orchestrators': value must be one of 0, 1, 2, 3"),
         ("image=", "at '/image': minLength"),
         ("resources.limit.cpu=1", "additional properties 'limit' not allowed"),
         ("imagePullSecrets={registry}", "at '/imagePullSecrets/0'"),

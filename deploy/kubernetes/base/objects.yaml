@@ -2209,7 +2209,7 @@ spec:
 ---
 # Source: bgplb/templates/nodes.yaml
 # Issues the gateways' etcd client certificates. On each labelled node, a pod generates a key that never leaves the node
-# and submits a CSR, which the enroller signs. The agents run on the hosts and have no Kubernetes token.
+# and submits a CSR, which the enroller signs or relays to the server. The agents have no Kubernetes token.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -2225,6 +2225,7 @@ metadata:
   labels: {app.kubernetes.io/part-of: bgplb}
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
 
@@ -2397,7 +2398,7 @@ spec:
           hostPath: {path: /etc/bgplb, type: DirectoryOrCreate}
 ---
 # Source: bgplb/templates/nodes.yaml
-# The Secret `enroller` holds etcd's root credentials and the signing CA. Failover does not depend on the enroller.
+# Failover does not depend on the enroller. Without a server, the Secret `enroller` holds etcd's root login and the CA.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -2444,7 +2445,7 @@ spec:
 
 ---
 # Source: bgplb/templates/orchestrators.yaml
-# Three orchestrators, orch-1 to orch-3. Each takes its own configuration and etcd credentials from the Secret
+# The orchestrators orch-1 to orch-3. Without a server, their configuration and etcd credentials come from the Secret
 # `orchestrators`.
 apiVersion: apps/v1
 kind: StatefulSet
@@ -2477,7 +2478,7 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: DoNotSchedule
+          whenUnsatisfiable: ScheduleAnyway  # a drained node counts as empty, so a hard rule would leave its pod Pending
           labelSelector:
             matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
       containers:

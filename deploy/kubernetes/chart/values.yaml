@@ -10,7 +10,7 @@ token: ""
 gateways:
   # Run them as a DaemonSet. null: only if `server` is set. false: they run on the hosts.
   inPods: null
-  # etcd's URLs. Empty: port 2379 of `server`.
+  # etcd's URLs, also for the orchestrators. Empty: port 2379 of `server`.
   etcdEndpoints: []
   # Merged into node-agent.yaml.
   config: {}
@@ -19,10 +19,14 @@ gateways:
   tolerations: [{operator: Exists}]
   priorityClassName: system-node-critical
 
-# Number of orchestrator pods: 3, which needs the Secret `orchestrators`, or 0 if they run outside the cluster.
+# Number of orchestrator pods, at most 3; 0 if they run outside the cluster. Without `server` they need the Secret
+# `orchestrators`.
 orchestrators: 3
 
-# Issue the gateways' certificates for etcd automatically; needs the Secret `enroller`.
+# With `server`: merged into the orchestrators' configuration.
+orchestratorConfig: {}
+
+# Without `server`: issue the gateways' certificates for etcd in the cluster; needs the Secret `enroller`.
 nodes: false
 
 # Prefix of the label that makes a namespace the owner of a VPC; empty: every namespace may use every VPC.
@@ -32,8 +36,8 @@ vpcLabel: vpc.networking.example.net/
 # Namespace of MetalLB's controller. It must exist even if MetalLB is not installed.
 metallbNamespace: metallb-system
 
-# For all pods. An empty policy leaves Kubernetes' default; a secret is {name: NAME}. With `nodes`, the secrets must
-# also exist in the namespace bgplb-nodes.
+# For all pods. An empty policy leaves Kubernetes' default; a secret is {name: NAME}. With `server` or `nodes`, the
+# secrets must also exist in the namespace bgplb-nodes.
 imagePullPolicy: ""
 imagePullSecrets: []
 
@@ -50,7 +54,7 @@ resources:
   requests: {cpu: 100m, memory: 200Mi}
   limits: {memory: 500Mi}
 
-# For the pods that `nodes` adds.
+# For the pods that get the certificates.
 enrolmentResources:
   requests: {cpu: 10m, memory: 80Mi}
   limits: {memory: 200Mi}

@@ -19,6 +19,7 @@ from orchestrator.config.yaml_text import documents
 from orchestrator.intent.exposures import Json, is_single
 from orchestrator.intent.folder import FolderUnreadable, read_files
 from orchestrator.intent.loader import Intent, read_intent
+from orchestrator.site.server import SITE_FILE, read_server
 
 HEADER = "# Written by 'bgplb expose'. You may edit this file, or delete it to close the ports.\n"
 
@@ -28,6 +29,8 @@ def locate(env: Environment, given: Path | None) -> Path:
     if given is not None:
         return given
     file = env.etc / "orchestrator.yaml"
+    if os.access(env.etc / SITE_FILE, os.R_OK) and not file.exists() and _serves_cluster(env):
+        raise CliError(Exit.REFUSED, "this server's pools are in Kubernetes; create a Service as in docs/services.md")
     if not os.path.exists(file):  # noqa: PTH110 - Path.exists raises if access is denied
         raise CliError(Exit.PREREQUISITE, f"{file} not found: run this as root on the server, or give --manifests")
     try:
@@ -38,6 +41,13 @@ def locate(env: Environment, given: Path | None) -> Path:
         text = f"{file} names no manifest folder; in Kubernetes, create an EIPPool as in docs/expose.md"
         raise CliError(Exit.REFUSED, text)
     return folder
+
+
+def _serves_cluster(env: Environment) -> bool:
+    try:
+        return (server := read_server(env.etc)) is not None and server.kubernetes
+    except ConfigError as error:
+        raise CliError(Exit.BAD_INPUT, str(error)) from error
 
 
 @contextmanager

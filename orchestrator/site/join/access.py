@@ -1,6 +1,7 @@
-"""Grants and revokes a gateway's access to etcd."""
+"""Grants and revokes the access of gateways and of a cluster to etcd."""
 
-from collections.abc import AsyncIterator, Sequence
+import re
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 
@@ -40,12 +41,28 @@ class Access:
         """Return the gateway's etcd users, whether it joined by token or by host bundle."""
         async with self._connected() as etcd:
             plain = auth.agent(KEYS, "node", gateway).user
-            return [user for user in (await etcd.read()).users if user.partition("_")[0] == plain]
+            users = (await etcd.read()).users
+            return [user for user, roles in users.items() if user.partition("_")[0] == plain or plain in roles]
 
     async def grant(self, gateway: str, user: str) -> None:
         """Create `user` with the permissions of the gateway's node agent."""
         async with self._connected() as etcd:
             for step in auth.steps(await etcd.read(), [replace(auth.agent(KEYS, "node", gateway), user=user)], ()):
+                await etcd.do(step, {})
+
+    async def set_cluster_users(self, users: Mapping[str, tuple[str, str]]) -> None:
+        """Create a cluster's users, given with their daemon's role and name, and delete its earlier ones.
+
+        On a cluster's server, these are all orchestrators' and gateways' users with a suffix.
+        """
+        wanted = [
+            replace(auth.principal_of(KEYS, f"{auth.OWN}{role}-{name}"), user=user)
+            for user, (role, name) in users.items()
+        ]
+        async with self._connected() as etcd:
+            found = await etcd.read()
+            own = (user for user in found.users if re.fullmatch(rf"{auth.OWN}(orchestrator|node)-.+_[0-9a-f]+", user))
+            for step in (*(auth.DeleteUser(user) for user in own if user not in users), *auth.steps(found, wanted, ())):
                 await etcd.do(step, {})
 
     async def revoke(self, gateway: str) -> None:

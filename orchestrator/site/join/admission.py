@@ -12,16 +12,17 @@ from orchestrator.kube.identity import LIFETIME
 from orchestrator.site.etcd.settings import etcd_section
 from orchestrator.site.gateway_lists import edit_group, valid_manifests
 from orchestrator.site.join.access import Access
+from orchestrator.site.join.cluster_admission import ClusterAdmission
 from orchestrator.site.join.protocol import KEY_ID_DIGITS, Applicant, Denied, JoinReply, JoinRequest, read_csr, user_of
 from orchestrator.site.join.registry import Member, Records, Registry
-from orchestrator.site.server import RECORDS, Server, read_server
+from orchestrator.site.server import LABEL_COMMAND, RECORDS, Server, read_server
 from orchestrator.store.auth import ROOT
 from orchestrator.store.certificates import CA, Authority
 from orchestrator.store.etcd_login import Tls
 
 
 class Admission:
-    """Handles gateways' join requests one at a time. Steps are idempotent, so a retry completes a partial join."""
+    """Handles join requests one at a time. Steps are idempotent, so a retry completes a partial join."""
 
     def __init__(self, etc: Path, ca: bytes, ca_key: bytes, clock: Clock, today: Callable[[], datetime]) -> None:
         self._etc, self._ca, self._clock, self._today = etc, (ca, ca_key), clock, today
@@ -33,18 +34,28 @@ class Admission:
         applicant = read_csr(request.csr)
         async with self._turn:
             with self._registry.locked() as records:
-                return await self._process(request, applicant, records)
+                server = read_server(self._etc)
+                if server is None:
+                    raise Denied("joining is turned off in the server's site.yaml")
+                if applicant.name and server.kubernetes:
+                    raise Denied(f"this server's gateways are Kubernetes nodes; add one with: {LABEL_COMMAND}")
+                if applicant.name:
+                    return await self._process(request, applicant, records, server)
+                if not server.kubernetes:
+                    raise Denied("this server takes no cluster; set one up with 'bgplb init --kubernetes'")
+                cluster = ClusterAdmission(server, self._registry, records, self._today())
+                return await cluster.process(request, applicant.key, self._access(server), self._authority())
 
-    async def _process(self, request: JoinRequest, applicant: Applicant, records: Records) -> JoinReply:
+    def _authority(self) -> Authority:
+        return Authority(CA, self._today(), LIFETIME.days, self._ca)
+
+    async def _process(self, request: JoinRequest, applicant: Applicant, records: Records, server: Server) -> JoinReply:
         name, member, token = applicant.name, records.gateways.get(applicant.name), None
         if any(key.startswith(applicant.key[:KEY_ID_DIGITS]) for key in records.revoked):
             raise Denied(f"{name} was removed from the site; to join again, run 'bgplb reset' on it first")
         if member is None or member.key != applicant.key:
             token = records.authorise(request.token_id, request.token_secret, name, self._today())
             member = Member(applicant.key)
-        server = read_server(self._etc)
-        if server is None:
-            raise Denied("joining is turned off in the server's site.yaml")
         access = self._access(server)
         if token is not None:
             if name in records.gateways or name in _names_in_use(server) or await access.users(name):
@@ -64,8 +75,7 @@ class Admission:
             member.listed = True
             self._registry.save(records)
         structlog.get_logger().info("gateway joined" if token else "certificate renewed", gateway=name)
-        authority = Authority(CA, self._today(), LIFETIME.days, self._ca)
-        return JoinReply(hosts, authority.certify(user_of(name, member.key), applicant.public_key))
+        return JoinReply(hosts, self._authority().certify(user_of(name, member.key), applicant.public_key))
 
     def _access(self, server: Server) -> Access:
         """Return etcd access as root, with a certificate that exists only in memory."""

@@ -1,8 +1,10 @@
-"""The token format and the messages that a gateway and the join endpoint exchange over HTTPS."""
+"""The token format and the messages that a gateway or a cluster and the join endpoint exchange over HTTPS."""
 
 import re
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from typing import Any, Literal
 
 import msgspec
 from cryptography import x509
@@ -22,6 +24,10 @@ MAX_BODY_BYTES = 8192
 KEY_ID_DIGITS, MAX_NAME = 12, 40
 """With the prefix of the user name they fill the 64 characters of an X.509 common name."""
 NAME_RULE = f"DNS labels of a-z, 0-9 and '-', joined by dots, {MAX_NAME} characters at most"
+CLUSTER = "bgplb-cluster"
+"""The common name in the CSR by which a Kubernetes cluster proves its key."""
+ORCHESTRATORS = ("orch-1", "orch-2", "orch-3")
+"""The names of a cluster's orchestrators."""
 
 
 class Denied(Exception):
@@ -53,13 +59,22 @@ class Token:
         return f"{self.id}.{self.secret}.{self.pin}"
 
 
+class LoginRequest(msgspec.Struct, frozen=True):
+    """A cluster's request for the certificate of one of its daemons. Only the key is taken from the CSR."""
+
+    role: Literal["orchestrator", "node"]
+    name: str
+    csr: str
+
+
 class JoinRequest(msgspec.Struct, frozen=True):
-    """Asks for a gateway certificate. A gateway that has joined needs no token: its key signs the CSR."""
+    """Asks for a gateway's certificate, or a cluster's `logins`. A member needs no token: its key signs the CSR."""
 
     csr: str
     token_id: str = ""
     token_secret: str = ""
     dry_run: bool = False
+    logins: Sequence[LoginRequest] = ()
 
 
 class JoinReply(msgspec.Struct, frozen=True):
@@ -67,11 +82,15 @@ class JoinReply(msgspec.Struct, frozen=True):
 
     orchestrators: list[dict[str, str]]
     certificate: str = ""
+    certificates: list[str] = []
+    """For a cluster: one per requested login."""
+    group: dict[str, Any] = {}
+    """For a cluster: the manifest of its first EdgeGateway."""
 
 
 @dataclass(frozen=True, slots=True)
 class Applicant:
-    """The gateway name and public key from a verified CSR. `key` is the SHA-256 of the public key."""
+    """The name and public key from a verified CSR. A cluster's name is empty. `key` is the key's SHA-256."""
 
     name: str
     key: str
@@ -110,8 +129,8 @@ def make_csr(name: str, key: bytes) -> str:
     return asked_by(user_for_key(name, key).removeprefix(USER), key).decode()
 
 
-def read_csr(text: str) -> Applicant:
-    """Verify that a CSR is signed by its key and asks only for that key's gateway user. Raises Denied."""
+def read_key(text: str, name: str = "") -> tuple[Applicant, list[tuple[x509.ObjectIdentifier, str | bytes]]]:
+    """Verify that a CSR is signed by its key; return that key under `name`, and the CSR's subject. Raises Denied."""
     try:
         csr = x509.load_pem_x509_csr(text.encode())
         key, subject = csr.public_key(), [(part.oid, part.value) for part in csr.subject]
@@ -120,7 +139,15 @@ def read_csr(text: str) -> Applicant:
         raise Denied("the certificate request is not in PEM format") from None
     if not (signed and isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1"):
         raise Denied("the certificate request must be signed with its own P-256 key")
+    return Applicant(name, _digest(key), key), subject
+
+
+def read_csr(text: str) -> Applicant:
+    """Verify that a CSR is signed by its key, and is a cluster's or asks for that key's gateway user. Raises Denied."""
+    applicant, subject = read_key(text)
+    if subject == [(NameOID.COMMON_NAME, CLUSTER)]:
+        return applicant
     name = str(subject[0][1]).removeprefix(USER).rpartition("_")[0] if subject else ""
-    if not is_name(name) or subject != [(NameOID.COMMON_NAME, user_of(name, _digest(key)))]:
-        raise Denied("a token admits gateways only, and the certificate request is not a gateway's")
-    return Applicant(name, _digest(key), key)
+    if not is_name(name) or subject != [(NameOID.COMMON_NAME, user_of(name, applicant.key))]:
+        raise Denied("the certificate request is neither a gateway's nor a cluster's")
+    return replace(applicant, name=name)

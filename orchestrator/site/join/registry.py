@@ -28,6 +28,8 @@ class TokenRecord(msgspec.Struct):
     name: str = ""
     revoked: bool = False
     used_by: list[str] = []
+    cluster: bool = False
+    """Whether it admits a Kubernetes cluster instead of gateways."""
 
     def state(self, now: datetime) -> str:
         """Return "valid", "revoked", "expired" or "used up"."""
@@ -45,23 +47,53 @@ class Member(msgspec.Struct):
     listed: bool = False
 
 
+class Login(msgspec.Struct):
+    """A daemon in the cluster: the digest of its public key, and its etcd user."""
+
+    key: str
+    user: str
+
+
+class Cluster(msgspec.Struct):
+    """The joined Kubernetes cluster: the digest of its public key, and its daemons by name."""
+
+    key: str
+    orchestrators: dict[str, Login] = {}
+    nodes: dict[str, Login] = {}
+
+    def users(self) -> dict[str, tuple[str, str]]:
+        """Map each etcd user to its daemon's role and name."""
+        roles = {"orchestrator": self.orchestrators, "node": self.nodes}
+        return {login.user: (role, name) for role, logins in roles.items() for name, login in logins.items()}
+
+
 class Records(msgspec.Struct):
-    """Tokens by ID, gateways by name, and the key digests of removed gateways."""
+    """Tokens by ID, gateways by name, the key digests of removed gateways and clusters, and the cluster."""
 
     tokens: dict[str, TokenRecord] = {}
     gateways: dict[str, Member] = {}
     revoked: list[str] = []
+    cluster: Cluster | None = None
 
-    def add_token(self, token: Token, now: datetime, ttl: timedelta, uses: int = 0, name: str = "") -> None:
+    def add_token(
+        self, token: Token, now: datetime, ttl: timedelta, uses: int = 0, name: str = "", *, cluster: bool = False
+    ) -> None:
         """Record a new token, and forget those that expired long ago."""
         self.tokens = {id_: each for id_, each in self.tokens.items() if each.expires + KEEP_EXPIRED > now}
-        self.tokens[token.id] = TokenRecord(_digest(token.secret), now + ttl, uses, name)
+        self.tokens[token.id] = TokenRecord(_digest(token.secret), now + ttl, uses, name, cluster=cluster)
 
-    def authorise(self, id_: str, secret: str, name: str, now: datetime) -> TokenRecord:
-        """Return the token's record if it admits a gateway called `name`. Raises Denied."""
+    def find_token(self, id_: str, secret: str) -> TokenRecord:
+        """Return the record of a token in any state. Raises Denied."""
         found = self.tokens.get(id_)
         if found is None or not hmac.compare_digest(found.digest, _digest(secret)):
             raise Denied(f"the token is wrong: the server does not know it; {NEW_TOKEN}")
+        return found
+
+    def authorise(self, id_: str, secret: str, name: str, now: datetime, *, cluster: bool = False) -> TokenRecord:
+        """Return the token's record if it admits a gateway called `name`, or else a `cluster`. Raises Denied."""
+        found = self.find_token(id_, secret)
+        if found.cluster != cluster:
+            raise Denied(f"the token {id_} is for {'a cluster' if found.cluster else 'gateways'}; {NEW_TOKEN}")
         if (state := found.state(now)) != "valid":
             raise Denied(f"the token {id_} {'has' if state == 'expired' else 'is'} {state}; {NEW_TOKEN}")
         if found.name not in ("", name):

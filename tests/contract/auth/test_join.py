@@ -21,7 +21,7 @@ from orchestrator.cli.main import app
 from orchestrator.cli.site import generate
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.folder import read_now
-from orchestrator.kube.identity import asked_by, new_key
+from orchestrator.kube.identity import asked_by, new_key, request_for
 from orchestrator.site import install
 from orchestrator.site.description import Decider, Join
 from orchestrator.site.generate import read
@@ -31,7 +31,17 @@ from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.admission import Admission
 from orchestrator.site.join.client import Client
 from orchestrator.site.join.membership import Membership
-from orchestrator.site.join.protocol import Denied, JoinReply, JoinRequest, Token, Unreachable, make_csr, read_csr
+from orchestrator.site.join.protocol import (
+    CLUSTER,
+    Denied,
+    JoinReply,
+    JoinRequest,
+    LoginRequest,
+    Token,
+    Unreachable,
+    make_csr,
+    read_csr,
+)
 from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
 from orchestrator.store.certificates import Authority, end_of
 from orchestrator.store.etcd import EtcdStore, Tls
@@ -198,6 +208,16 @@ async def test_a_token_gets_no_other_identity(site: Site, monkeypatch: pytest.Mo
     for csr in ("", "\n".join(lines), *(asked_by(user, key).decode() for user in users)):
         with pytest.raises(Denied, match="certificate request"):
             await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))
+
+
+async def test_a_server_for_gateways_takes_no_cluster(site: Site) -> None:
+    token, csr = await site.token(), request_for(CLUSTER, new_key()).decode()
+    with pytest.raises(Denied, match="takes no cluster"):
+        await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))
+    key = new_key()
+    logins = [LoginRequest("orchestrator", "orch-1", csr)]
+    request = JoinRequest(make_csr("greedy", key), token.id, token.secret, logins=logins)
+    assert (await site.client.join(site.ca.decode(), request)).certificates == []
 
 
 async def test_only_one_of_two_hosts_gets_a_name(site: Site) -> None:

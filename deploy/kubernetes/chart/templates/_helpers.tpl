@@ -38,3 +38,24 @@ gateways:
 {{- $chosen := (.Values.gateways | default dict).inPods }}
 {{- if ternary $chosen .Values.server (kindIs "bool" $chosen) }}true{{ end }}
 {{- end }}
+
+{{- /* A pod annotation that restarts the pod after a new token, which may have replaced its certificate. */}}
+{{- define "bgplb.tokenAnnotation" }}
+{{- if .Values.server }}checksum/token: {{ .Values.token | default "" | sha256sum | trunc 16 | quote }}{{ end }}
+{{- end }}
+
+{{- /* With `server`: the configuration file of each orchestrator. /dev/shm is the pod's own, and unlike an emptyDir
+volume it does not stop `kubectl drain`. */}}
+{{- define "bgplb.orchestratorFiles" }}
+{{- $values := include "bgplb.values" . | fromYaml }}
+{{- $endpoints := $values.gateways.etcdEndpoints | default (list (printf "https://%s:2379" (include "bgplb.serverHost" .))) }}
+{{- $cluster := dict "api_group" "networking.example.net" "metallb_namespace" $values.metallbNamespace "vpc_label" $values.vpcLabel }}
+{{- $files := dict }}
+{{- range $name := list "orch-1" "orch-2" "orch-3" }}
+{{- $etcd := dict "endpoints" $endpoints "ca" "/etc/bgplb/ca.pem" "cert" (printf "/etc/bgplb/%s.pem" $name) "key" (printf "/etc/bgplb/%s.key" $name) }}
+{{- $own := dict "name" $name "etcd" $etcd "run_dir" "/dev/shm/run" "state_dir" "/dev/shm/state" "http" (dict "listen" "0.0.0.0:9177") }}
+{{- $config := mergeOverwrite (dict "kubernetes" (deepCopy $cluster)) (deepCopy ($values.orchestratorConfig | default dict)) $own }}
+{{- $_ := set $files (printf "%s.yaml" $name) (toYaml $config) }}
+{{- end }}
+{{- toYaml $files }}
+{{- end }}

@@ -1,7 +1,7 @@
-{{- if .Values.nodes }}
+{{- if or .Values.nodes .Values.server }}
 {{- $values := include "bgplb.values" . | fromYaml }}
 # Issues the gateways' etcd client certificates. On each labelled node, a pod generates a key that never leaves the node
-# and submits a CSR, which the enroller signs. The agents run on the hosts and have no Kubernetes token.
+# and submits a CSR, which the enroller signs or relays to the server. The agents have no Kubernetes token.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -43,6 +43,7 @@ spec:
   template:
     metadata:
       labels: {app.kubernetes.io/name: bgplb-enrolment, app.kubernetes.io/part-of: bgplb}
+      {{- include "bgplb.fields" (list 6 (dict "annotations" (include "bgplb.tokenAnnotation" . | fromYaml))) }}
     spec:
       serviceAccountName: bgplb-node
       {{- include "bgplb.fields" (list 6 (pick $values "imagePullSecrets")) }}
@@ -53,7 +54,7 @@ spec:
       containers:
         - name: enrolment
           image: {{ .Values.image | quote }}
-          command: [bgplb, node-agent, enrol]
+          command: [bgplb, node-agent, enrol{{ if .Values.server }}, --renew-at-start{{ end }}]
           env:
             - {name: BGPLB_API_GROUP, value: networking.example.net}
             - name: NODE_NAME
@@ -90,6 +91,10 @@ rules:
   - {apiGroups: [certificates.k8s.io], resources: [signers], resourceNames: [networking.example.net/node-agent], verbs: [approve, sign]}
   # TunnelPeers show which nodes an EdgeGateway selects.
   - {apiGroups: [networking.example.net], resources: [tunnelpeers], verbs: [list, watch]}
+  {{- if .Values.server }}
+  # To create the first EdgeGateway. Only server-side apply, a patch, lets RBAC limit a creation to one name.
+  - {apiGroups: [networking.example.net], resources: [edgegateways], resourceNames: [default], verbs: [get, create, patch]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -99,7 +104,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: bgplb-enroller}
 subjects: [{kind: ServiceAccount, name: bgplb-enroller, namespace: {{ .Release.Namespace }}}]
 ---
-# The Secret `enroller` holds etcd's root credentials and the signing CA. Failover does not depend on the enroller.
+# Failover does not depend on the enroller. Without a server, the Secret `enroller` holds etcd's root login and the CA.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -114,6 +119,7 @@ spec:
   template:
     metadata:
       labels: {app.kubernetes.io/name: bgplb-enroller, app.kubernetes.io/part-of: bgplb}
+      {{- include "bgplb.fields" (list 6 (dict "annotations" (include "bgplb.tokenAnnotation" . | fromYaml))) }}
     spec:
       serviceAccountName: bgplb-enroller
       {{- include "bgplb.fields" (list 6 (pick $values "imagePullSecrets" "nodeSelector" "tolerations" "affinity")) }}
@@ -126,7 +132,12 @@ spec:
       containers:
         - name: enroller
           image: {{ .Values.image | quote }}
+          {{- if .Values.server }}
+          command: [bgplb, cluster, enroller, {{ .Values.server | quote }}, --namespace, {{ .Release.Namespace | quote }}{{ if .Values.token }}, --token-file, /etc/bgplb/token{{ end }}]
+          terminationMessagePolicy: FallbackToLogsOnError
+          {{- else }}
           command: [bgplb, etcd, enroller, --ca-key, /etc/bgplb/ca.key]
+          {{- end }}
           env:
             - {name: BGPLB_API_GROUP, value: networking.example.net}
           {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $values.enrolmentResources)) }}
@@ -134,9 +145,11 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+      {{- if or .Values.token (not .Values.server) }}
           volumeMounts:
             - {name: config, mountPath: /etc/bgplb, readOnly: true}
       volumes:
         - name: config
-          secret: {secretName: enroller, defaultMode: 0440}
+          secret: {secretName: {{ if .Values.server }}join-token{{ else }}enroller{{ end }}, defaultMode: 0440}
+      {{- end }}
 {{- end }}

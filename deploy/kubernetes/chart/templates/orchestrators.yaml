@@ -1,6 +1,6 @@
 {{- if .Values.orchestrators }}
 {{- $values := include "bgplb.values" . | fromYaml }}
-# Three orchestrators, orch-1 to orch-3. Each takes its own configuration and etcd credentials from the Secret
+# The orchestrators orch-1 to orch-3. Without a server, their configuration and etcd credentials come from the Secret
 # `orchestrators`.
 apiVersion: apps/v1
 kind: StatefulSet
@@ -18,7 +18,9 @@ spec:
   template:
     metadata:
       {{- $labels := dict "app.kubernetes.io/name" "bgplb-orchestrator" "app.kubernetes.io/part-of" "bgplb" }}
-      {{- include "bgplb.fields" (list 6 (dict "labels" (merge $labels ($values.podLabels | default dict)) "annotations" $values.podAnnotations)) }}
+      {{- $annotations := include "bgplb.tokenAnnotation" . | fromYaml }}
+      {{- if .Values.server }}{{ $_ := set $annotations "checksum/config" (include "bgplb.orchestratorFiles" . | sha256sum) }}{{ end }}
+      {{- include "bgplb.fields" (list 6 (dict "labels" (merge $labels ($values.podLabels | default dict)) "annotations" (merge $annotations ($values.podAnnotations | default dict)))) }}
     spec:
       serviceAccountName: bgplb-orchestrator
       {{- include "bgplb.fields" (list 6 (pick $values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName")) }}
@@ -32,7 +34,7 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: DoNotSchedule
+          whenUnsatisfiable: ScheduleAnyway  # a drained node counts as empty, so a hard rule would leave its pod Pending
           labelSelector:
             matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
       containers:
@@ -44,6 +46,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: BGPLB_CONFIG  # for commands run with kubectl exec
               value: /etc/bgplb/$(NAME).yaml
+            {{- if .Values.server }}
+            - {name: BGPLB_RUN_DIR, value: /dev/shm/run}
+            {{- end }}
           ports:
             - {name: http, containerPort: 9177}
           readinessProbe:
@@ -59,6 +64,21 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: config, mountPath: /etc/bgplb, readOnly: true}
+      {{- if .Values.server }}
+      volumes:
+        - name: config
+          projected:
+            defaultMode: 0440
+            sources:
+              - configMap: {name: orchestrators}
+              - secret:  # naming the entries keeps the pod from starting before the enroller has written them
+                  name: orchestrator-logins
+                  items:
+                    - {key: ca.pem, path: ca.pem}
+                    {{- range $file := list "orch-1.pem" "orch-1.key" "orch-2.pem" "orch-2.key" "orch-3.pem" "orch-3.key" }}
+                    - {key: {{ $file }}, path: {{ $file }}}
+                    {{- end }}
+      {{- else }}
             - {name: state, mountPath: /var/lib/bgplb}
             - {name: run, mountPath: /run/bgplb}
       volumes:
@@ -68,6 +88,7 @@ spec:
           emptyDir: {}
         - name: run
           emptyDir: {medium: Memory}
+      {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -77,6 +98,7 @@ metadata:
   labels: {app.kubernetes.io/part-of: bgplb}
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
 {{- if dig "podMonitor" "enabled" false $values }}

@@ -1,0 +1,47 @@
+"""A server as `bgplb init --kubernetes` leaves it, on loopback: its files, a real etcd, and the join endpoint."""
+
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from orchestrator.cli.site import generate
+from orchestrator.site.description import Decider, Join
+from orchestrator.site.generate import read
+from orchestrator.site.server import SITE_FILE, site_text
+from tests.contract.auth.test_join import HOST, invoke
+from tests.contract.store.cluster import EtcdCluster, need_etcd
+
+PUBLIC = "203.0.113.10"
+"""Only written into certificates and the EdgeGateway; nothing connects to it."""
+
+
+@contextmanager
+def cluster_server(etc: Path) -> Iterator[EtcdCluster]:
+    """Write the server's files to `etc`, and run its etcd with access control."""
+    need_etcd()
+    pki, file = etc / "site/pki", etc / SITE_FILE
+    for folder in ("site", "manifests", "join"):
+        (etc / folder).mkdir(parents=True)
+    host = Decider(name="server", address=HOST, endpoint=PUBLIC)
+    file.write_text(site_text(host, Join(host="server", kubernetes=True)))
+    flags = f"--cert-file={pki}/etcd-server.pem --key-file={pki}/etcd-server.key --trusted-ca-file={pki}/ca.pem"
+    etcd = EtcdCluster(1, (*flags.split(), "--client-cert-auth=true"), scheme="https")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("orchestrator.site.etcd.settings.CLIENT_PORT", int(etcd.endpoints[0].rpartition(":")[2]))
+        patch.setattr("orchestrator.site.local_network.addresses", lambda: {HOST})
+        generate(read(file), file)
+        (etc / "ca.pem").write_bytes((pki / "ca.pem").read_bytes())
+        try:
+            etcd.start_all()
+            assert invoke(etc, f"etcd bootstrap-auth --edge server --enable --config {etc}/site/etcd-root.yaml")[0] == 0
+            yield etcd
+        finally:
+            etcd.close()
+
+
+def helm_values(command: str) -> dict[str, str]:
+    """The values that a printed helm command sets."""
+    return dict(word.split("=", 1) for word in shlex.split(command) if "=" in word)
