@@ -24,6 +24,8 @@ class Capability(enum.IntEnum):
 
     SETPCAP = 8
     """To drop others from the bounding set."""
+    NET_BIND_SERVICE = 10
+    """BIRD's BGP port."""
     NET_ADMIN = 12
     """Interfaces, routes, rules, nft, conntrack, WireGuard, sysctls below net."""
     NET_RAW = 13

@@ -71,6 +71,24 @@ def unnamed() -> Iterator[int]:
         yield descriptor
 
 
+@contextmanager
+def held_as(name: str) -> Iterator[None]:
+    """Create a namespace that this process and the children that inherit its descriptors know as `name`.
+
+    Unlike `ip netns add` this needs no mount, which a container's AppArmor profile forbids. Raises KernelRefused.
+    """
+    path = NETNS_DIR / name
+    NETNS_DIR.mkdir(exist_ok=True)
+    path.unlink(missing_ok=True)  # left by a process that was killed
+    with unnamed() as descriptor:
+        os.set_inheritable(descriptor, True)
+        path.symlink_to(f"/proc/self/fd/{descriptor}")
+        try:
+            yield
+        finally:
+            path.unlink()
+
+
 def _setns(descriptor: int, what: str) -> None:
     with raised(Capability.SYS_ADMIN):
         if _libc.setns(descriptor, _CLONE_NEWNET) != 0:

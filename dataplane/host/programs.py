@@ -16,6 +16,7 @@ Program = Literal[
     "nft",
     "ip",
     "wireguard-go",
+    "bird",
     "journalctl",
     "systemctl",
     "systemd-sysusers",
@@ -30,6 +31,7 @@ PACKAGES: dict[Program, str] = {
     "nft": "nftables",
     "ip": "iproute2",
     "wireguard-go": "wireguard-go",
+    "bird": "bird2",
     "journalctl": "systemd",
     "systemctl": "systemd",
     # Only setup commands start these, never a daemon.

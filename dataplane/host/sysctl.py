@@ -12,6 +12,7 @@ from dataplane.host import atomic_file
 from dataplane.host.namespace import entered
 
 _PROC_SYS = Path("/proc/sys")
+NET = _PROC_SYS / "net"
 IPV6_FORWARDING = "net.ipv6.conf.all.forwarding"
 IPVS_REROUTE = "net.ipv4.vs.snat_reroute"
 """Whether IPVS reroutes a reply after rewriting its source. Exists only while the ip_vs module is loaded."""
@@ -34,9 +35,13 @@ def path_of(name: str) -> Path:
 
 
 class Sysctls:
-    """The sysctls of one namespace. With a `store`, each original value is saved before its first change."""
+    """The sysctls of one namespace. With a `store`, each original value is saved before its first change.
 
-    def __init__(self, namespace: str | None = None, store: "SysctlStore | None" = None) -> None:
+    Network sysctls are written through `net_dir`, which may be another mount of /proc/sys/net.
+    """
+
+    def __init__(self, namespace: str | None = None, store: "SysctlStore | None" = None, net_dir: Path = NET) -> None:
+        self._net_dir = net_dir
         self._namespace = namespace
         self._store = store
 
@@ -113,9 +118,12 @@ class Sysctls:
         return [name for name, value in values.items() if value == "1"]
 
     def _write(self, name: str, value: str) -> None:
+        path = path_of(name)
+        if path.is_relative_to(NET):
+            path = self._net_dir / path.relative_to(NET)
         with entered(self._namespace):
             try:
-                path_of(name).write_text(value)
+                path.write_text(value)
             except OSError as error:
                 raise KernelRefused(error.errno or 0, f"set {name} to {value}") from error
 

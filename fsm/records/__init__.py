@@ -7,7 +7,17 @@ state, and `machine` the leader's own state.
 
 from fsm.records.deleted import DeletedPool
 from fsm.records.machine import Condition, EdgeView, HistoryEntry, Identity, Notes, PoolRecord
-from fsm.records.orders import AgentBase, EdgePool, GatewayEgress, NodePool, Plan, Silence, Tunnel, WayOut
+from fsm.records.orders import (
+    AgentBase,
+    EdgePool,
+    GatewayEgress,
+    NodePool,
+    Plan,
+    Silence,
+    StandbyAnswer,
+    Tunnel,
+    WayOut,
+)
 from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.reports import (
     TUNNEL_KNOWN,
@@ -78,6 +88,7 @@ __all__ = [
     "Reservation",
     "RetiredRoute",
     "Silence",
+    "StandbyAnswer",
     "SyncPeer",
     "SyncReport",
     "TenantPlace",

@@ -66,6 +66,8 @@ class Shell:
         self.duties: tuple[Duty, ...] = ()
         self.preconditions: tuple[Precondition, ...] = ()
         """The latest precondition results of all controllers."""
+        self.standby_query = ""
+        """Published in a gateway's report, to ask the leader whether it counts as a standby."""
         self.link: AgentLink | None = None
         self.reconciler = Reconciler(kernel, self.turn, self.wanted, log)
         self.groups = Groups(log)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn, TypeVar
 
 import typer
 
+from orchestrator.cli import pod
 from orchestrator.cli.enrolment import enrol
 from orchestrator.cli.environment import CliError, Environment, Exit, environment
 
@@ -135,6 +136,7 @@ def cleanup_node(ctx: typer.Context) -> None:
 
 
 node_app.command("enrol")(enrol)
+node_app.add_typer(pod.app, name="pod")
 
 
 def _edge_config(env: Environment, path: Path | None) -> "EdgeAgentConfig":

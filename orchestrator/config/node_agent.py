@@ -1,12 +1,13 @@
 """Configuration of a node agent: /etc/bgplb/node-agent.yaml."""
 
+from pathlib import Path
 from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
 from orchestrator.config.egress import Egress
 from orchestrator.config.problems import refuse, setting
-from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, Agent, IpAddress, Section
+from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, AbsolutePath, Agent, IpAddress, Section
 
 
 class Lan(Section):
@@ -54,6 +55,18 @@ class NodeAgentConfig(Agent):
         "drain",
         "On SIGTERM: `drain` hands the pools to a ready standby first, for 10 s at most; `leave` exits at once",
         allowed="drain or leave",
+    )
+    linger_ms: int = setting(
+        0,
+        "Time to keep running after the handover, in milliseconds; for pods, whose tunnels end with the agent",
+        allowed="0 to 10000 milliseconds",
+        ge=0,
+        le=10_000,
+    )
+    net_sysctl_dir: AbsolutePath = setting(
+        Path("/proc/sys/net"),
+        "Folder through which network sysctls are written; for containers, whose /proc/sys is read-only",
+        allowed="an absolute path",
     )
 
     @model_validator(mode="after")

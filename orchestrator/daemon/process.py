@@ -44,6 +44,7 @@ _CODES: tuple[tuple[type[Exception], int], ...] = (
     (DataplaneError, REFUSED),
 )
 """Exit codes of expected errors, which are logged without a traceback. The first match applies."""
+EXPECTED = tuple(kind for kind, _ in _CODES)
 
 
 def stamp() -> str:
@@ -68,14 +69,15 @@ def run(main: Coroutine[Any, Any, int], privileges: Privileges | None = None) ->
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(main)
     except BaseExceptionGroup as group:
-        return _ended(group)
-    except Exception as error:  # noqa: BLE001 - `_ended` raises again what it does not know
-        return _ended(error)
+        return ended(group)
+    except Exception as error:  # noqa: BLE001 - `ended` raises again what it does not know
+        return ended(error)
     finally:
         main.close()  # avoids a warning if it was never started
 
 
-def _ended(error: BaseException) -> int:
+def ended(error: BaseException) -> int:
+    """Log an expected fatal error and return its exit code. Any other is raised again."""
     leaf = error
     while isinstance(leaf, BaseExceptionGroup):
         leaf = leaf.exceptions[0]

@@ -46,6 +46,7 @@ from fsm.records import (
     PoolSpec,
     Request,
     Silence,
+    StandbyAnswer,
     WayOut,
 )
 from fsm.types import Heartbeat
@@ -111,6 +112,7 @@ class Knowledge:
         """Desired egress state of gateways and compute nodes."""
         self.drills: dict[DesiredPlace, Silence] = {}
         """Pending requests for gateways to simulate a failure."""
+        self.standby_answers: dict[DesiredPlace, StandbyAnswer] = {}
         self.attachments: dict[str, EgressReport] = {}
         """Tenant network attachments by compute node."""
         self._desired: dict[MachineId, dict[tuple[str, str], EdgePool | NodePool]] = {}
@@ -262,6 +264,8 @@ class Knowledge:
                 return _put(self.egress, place, value, {BASES})
             case DesiredPlace(type="drill"):
                 return _put(self.drills, place, value, {BASES})
+            case DesiredPlace(type="standby"):
+                return _put(self.standby_answers, place, value, set())
             case DesiredPlace(role, agent, type_, name):
                 self._prefix_index, machine = None, MachineId(type_, name)
                 desired = self._desired.setdefault(machine, {})

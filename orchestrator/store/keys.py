@@ -79,6 +79,7 @@ TABLE: Mapping[type[Place], tuple[str, Mapping[str, type]]] = {
             "node egress": records.GatewayEgress,
             "node tenant": records.WayOut,
             "node drill": records.Silence,
+            "node standby": records.StandbyAnswer,
             "edge": records.EdgePool,
             "node": records.NodePool,
         },

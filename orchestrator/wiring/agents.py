@@ -1,7 +1,7 @@
 """Assembles and runs the edge agent and the node agent."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -16,11 +16,13 @@ from birdctl.commands import Bird
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.errors import FeatureMissing
 from dataplane.host.atomic_file import write_for_bird
-from dataplane.host.sysctl import Sysctls, SysctlStore
+from dataplane.host.sysctl import NET, Sysctls, SysctlStore
 from dataplane.kernel import LinuxKernel
 from dataplane.nft import silence
 from dataplane.nft.table import Nft
+from dataplane.probe.kube_proxy import KubeProxy
 from dataplane.probe.lan import Reach
+from dataplane.probe.pods import PodProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.removals import Removals
@@ -37,6 +39,7 @@ from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.metrics import CountedLog
+from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.node.conntrack_sync import Connections
 from orchestrator.agents.node.controller import PoolAnswers
 from orchestrator.agents.node.drill import Drill
@@ -45,6 +48,7 @@ from orchestrator.agents.node.egress_reload import AttachmentReloader
 from orchestrator.agents.node.egress_state import EgressState
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.session_addresses import SessionAddresses
+from orchestrator.agents.node.standby import StandbyQuery
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.path import layout
 from orchestrator.agents.path.controller import ForwardPath
@@ -54,11 +58,11 @@ from orchestrator.agents.store_session import AgentLink
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import Agent
+from orchestrator.config.sections import Agent, Etcd
 from orchestrator.daemon.admin_client import AdminError
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.hardening import make_folder
-from orchestrator.daemon.http import HttpServer
+from orchestrator.daemon.http import TEXT, HttpServer, Reply, Site
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.network_lock import take_network
 from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, settle_memory, until_signalled
@@ -78,6 +82,7 @@ from orchestrator.wiring.agent_socket import agent_socket
 from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
 
 EDGE_STATE, NODE_STATE, EGRESS_STATE = "edge.json", "node.json", "egress.json"
+CERTIFICATE_POLL_S = 0.25
 BIRD_TIMEOUT_S = 1.0
 BEGUN_ANEW = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"
 """Logged after losing the state file. Nothing is pruned, and an edge waits for the leader to issue a higher epoch."""
@@ -99,7 +104,8 @@ class Host:
 
 def sysctls(config: Agent) -> Sysctls:
     """Return a sysctl writer that saves the original values, so that cleanup can restore them."""
-    return Sysctls(store=SysctlStore(config.state_dir / "sysctls.json"))
+    net_dir = config.net_sysctl_dir if isinstance(config, NodeAgentConfig) else NET
+    return Sysctls(store=SysctlStore(config.state_dir / "sysctls.json"), net_dir=net_dir)
 
 
 async def wireguard_for(config: Agent, netlink: Netlink, namespace: str | None = None) -> WireGuard:
@@ -235,6 +241,8 @@ async def edge_main(config: EdgeAgentConfig) -> int:
 async def node_main(config: NodeAgentConfig, config_file: Path | None = None) -> int:
     """Run a node agent until a signal arrives. With `shutdown: drain` it hands its pools over before it exits."""
     stop, clock, log = until_signalled(), BootClock(), CountedLog(structlog.get_logger().info)
+    if not await _certificate_arrives(config.etcd, stop, clock):
+        return DONE
     parts = await machine(config, clock)
     path = config.state_dir / NODE_STATE
     state, lost = load_or_begin(lambda: load(path, NodeState, NodeState()), NodeState(), path)
@@ -252,7 +260,9 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     )
     certificate = TlsIdentity(read_private_key(config.wireguard.private_key_file)).certificate
     sync = session_sync(config, certificate)
-    agent.duties = (answers, *_extra_controllers(config, agent, answers, parts.bird, sync, log))
+    standby = StandbyQuery(agent, new_id())
+    agent.duties = (answers, *_extra_controllers(config, agent, answers, parts.bird, sync, log), standby)
+    agent.duties += (ClusterChecks(agent, KubeProxy(), PodProbe(clock), answers.report),)
     store = open_store(config.etcd, clock)
     record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, config.lan.address)
     record = replace(record, sync_certificate=certificate)
@@ -263,8 +273,26 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     networks = egress.networks if egress is not None else ()
     metrics = gateway_metrics_of(answers, sync.status, networks)
     log("started", version=VERSION, instance=parts.instance.id)
-    await _serve(config, stop, answers, parts, store, registry_of(metrics))
+    await _serve(config, stop, answers, parts, store, registry_of(metrics), partial(_standby_page, agent, standby))
     return DONE
+
+
+async def _certificate_arrives(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:
+    """Wait for a client certificate that enrolment has yet to write into its folder. Returns False on a signal."""
+    if etcd.cert is not None and etcd.cert.parent.is_dir() and not etcd.cert.exists():
+        structlog.get_logger().warning("waiting for the certificate", file=str(etcd.cert))
+        while not etcd.cert.exists() and not stop.is_set():
+            await clock.sleep(CERTIFICATE_POLL_S)
+    return not stop.is_set()
+
+
+async def _standby_page(agent: Shell, standby: StandbyQuery, path: str, _: Mapping[str, str]) -> Reply | None:
+    """Serve /standbyz, which succeeds once the leader has counted this process as a standby for all its pools."""
+    if path != "/standbyz":
+        return None
+    if missing := standby.missing():
+        return Reply(503, TEXT, "; ".join(filter(None, (missing, lacking(agent)))).encode() + b"\n")
+    return Reply(200, TEXT, b"standby\n")
 
 
 async def _fabric_session_up(bird: Bird, config: Egress) -> bool:
@@ -325,12 +353,13 @@ async def _serve(
     parts: Host,
     store: EtcdStore,
     registry: CollectorRegistry,
+    site: Site | None = None,
 ) -> None:
     """Run the agent with its admin socket and HTTP server until `stop` is set or the agent fails."""
     agent = pools.shell
     ready = partial(lacking, agent)
     registry.register(Collected(partial(common_metrics, config.etcd)))
-    http = HttpServer(config.http.listen, registry, ready, BootClock()) if config.http.listen else None
+    http = HttpServer(config.http.listen, registry, ready, BootClock(), site) if config.http.listen else None
     admin = agent_socket(config, pools, ready)
     running = [asyncio.create_task(agent.run(), name="agent")]
     if config.etcd.discover:
@@ -365,10 +394,15 @@ async def _shut_down(config: Agent, stop: asyncio.Event, pools: PoolSteering | P
     await stop.wait()
     if isinstance(pools, PoolAnswers) and isinstance(config, NodeAgentConfig) and config.shutdown == "drain":
         again = asyncio.create_task(_second_signal(stop), name="second signal")
-        leave = asyncio.create_task(pools.leave(), name="leave")
+        leave = asyncio.create_task(_leave(pools, config.linger_ms), name="leave")
         await asyncio.wait({again, leave}, return_when=asyncio.FIRST_COMPLETED)
         again.cancel()
         leave.cancel()
+
+
+async def _leave(pools: PoolAnswers, linger_ms: int) -> None:
+    await pools.leave()
+    await pools.shell.clock.sleep(linger_ms / 1000)
 
 
 async def _second_signal(stop: asyncio.Event) -> None:

@@ -1,0 +1,123 @@
+{{- if include "bgplb.gatewaysInPods" . }}
+{{- $values := include "bgplb.values" . | fromYaml }}
+{{- $gateways := $values.gateways }}
+{{- $monitored := dig "podMonitor" "enabled" false $values }}
+{{- $endpoints := $gateways.etcdEndpoints }}
+{{- if and (not $endpoints) .Values.server }}
+{{- $endpoints = list (printf "https://%s:2379" (include "bgplb.serverHost" .)) }}
+{{- end }}
+{{- $config := mergeOverwrite (dict "etcd" (dict "endpoints" $endpoints "discover" (not $gateways.etcdEndpoints))) ($gateways.config | default dict) }}
+{{- if not $config.etcd.endpoints }}{{ fail "gateways.inPods needs `server` or `gateways.etcdEndpoints`" }}{{ end }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: gateway
+  namespace: bgplb-nodes
+  labels: {app.kubernetes.io/part-of: bgplb}
+data:
+  shared.yaml: {{ toJson $config | quote }}
+---
+# The node agent and BIRD. docs/gateway-pods.md gives the reason for each privilege.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: gateway
+  namespace: bgplb-nodes
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: bgplb-gateway}
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: bgplb-gateway, app.kubernetes.io/part-of: bgplb}
+      annotations:
+        checksum/config: {{ toJson $config | sha256sum | quote }}
+        kubectl.kubernetes.io/default-container: agent
+    spec:
+      hostNetwork: true
+      dnsPolicy: Default
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      nodeSelector: {networking.example.net/gateway: "true"}
+      {{- include "bgplb.fields" (list 6 (merge (pick $gateways "tolerations" "priorityClassName") (pick $values "imagePullSecrets"))) }}
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsUser: 0
+        runAsGroup: 0
+        seccompProfile: {type: RuntimeDefault}
+        seLinuxOptions: {type: spc_t}  # the default type may not write the host's files
+      initContainers:
+        - name: bird
+          restartPolicy: Always  # a sidecar: it is stopped only after the agent has handed its pools over
+          image: {{ .Values.image | quote }}
+          {{- include "bgplb.fields" (list 10 (pick $values "imagePullPolicy")) }}
+          command: [bgplb, node-agent, pod, bird]
+          resources:
+            requests: {cpu: 100m, memory: 20Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, NET_BIND_SERVICE, SYS_NICE]}
+          volumeMounts:
+            - {name: run, mountPath: /run}
+      containers:
+        - name: agent
+          image: {{ .Values.image | quote }}
+          {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $gateways.resources)) }}
+          command: [bgplb, node-agent, pod, run, /config/shared.yaml{{ if $monitored }}, --public-metrics{{ end }}]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: NODE_IP
+              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+          ports:
+            - {name: http, containerPort: 9179}
+          readinessProbe:
+            httpGet: {path: /standbyz, port: http{{ if not $monitored }}, host: 127.0.0.1{{ end }}}
+            periodSeconds: 1
+            timeoutSeconds: 3
+            failureThreshold: 5
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_NICE]}
+          volumeMounts:
+            - {name: run, mountPath: /run}
+            - {name: etc, mountPath: /etc/bgplb}
+            - {name: config, mountPath: /config, readOnly: true}
+            - {name: certificates, mountPath: /host/etc/bgplb}
+            - {name: state, mountPath: /host/var/lib/bgplb}
+            - {name: lock, mountPath: /host/run/bgplb-network.lock}
+            - {name: sysctls, mountPath: /host/proc/sys/net}
+            - {name: tun, mountPath: /dev/net/tun}
+      volumes:
+        - {name: run, emptyDir: {medium: Memory}}
+        - {name: etc, emptyDir: {medium: Memory}}
+        - {name: config, configMap: {name: gateway}}
+        - {name: certificates, hostPath: {path: /etc/bgplb, type: DirectoryOrCreate}}
+        - {name: state, hostPath: {path: /var/lib/bgplb, type: DirectoryOrCreate}}
+        - {name: lock, hostPath: {path: /run/bgplb-network.lock, type: FileOrCreate}}
+        - {name: sysctls, hostPath: {path: /proc/sys/net, type: Directory}}
+        - {name: tun, hostPath: {path: /dev/net/tun, type: CharDevice}}
+{{- if $monitored }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: gateway
+  namespace: {{ .Release.Namespace }}
+  labels: {{ merge (dict "app.kubernetes.io/part-of" "bgplb") ($values.podMonitor.labels | default dict) | toJson }}
+spec:
+  namespaceSelector:
+    matchNames: [bgplb-nodes]
+  selector:
+    matchLabels: {app.kubernetes.io/name: bgplb-gateway}
+  podMetricsEndpoints:
+    - port: http
+      relabelings: [{action: replace, targetLabel: job, replacement: bgplb-node}]  # as for agents on hosts
+      {{- include "bgplb.fields" (list 6 (pick $values.podMonitor "interval")) }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,108 @@
+{{- /* The metadata of an object that exists only during `helm uninstall`. Arguments: its name and its turn. */}}
+{{- define "bgplb.uninstallHook" }}
+  name: {{ first . }}
+  namespace: bgplb-nodes
+  labels: {app.kubernetes.io/part-of: bgplb}
+  annotations:
+    helm.sh/hook: pre-delete
+    helm.sh/hook-weight: {{ last . | quote }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- end }}
+
+{{- if include "bgplb.gatewaysInPods" . }}
+{{- $values := include "bgplb.values" . | fromYaml }}
+# Cleans the gateway nodes: one Job ends the pods, a DaemonSet purges each node, and a second Job waits for that.
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "bgplb.uninstallHook" (list "uninstall" 0) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "bgplb.uninstallHook" (list "uninstall" 0) }}
+rules:
+  - {apiGroups: [apps], resources: [daemonsets], resourceNames: [gateway, enrolment, cleanup], verbs: [get, delete]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "bgplb.uninstallHook" (list "uninstall" 1) }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: uninstall}
+subjects: [{kind: ServiceAccount, name: uninstall, namespace: bgplb-nodes}]
+{{- range $command, $turn := dict "stop-all" 2 "await-purge" 4 }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {{- include "bgplb.uninstallHook" (list $command $turn) }}
+spec:
+  backoffLimit: 3
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: bgplb-uninstall, app.kubernetes.io/part-of: bgplb}
+    spec:
+      serviceAccountName: uninstall
+      restartPolicy: Never
+      {{- include "bgplb.fields" (list 6 (pick $values "imagePullSecrets" "nodeSelector" "tolerations")) }}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10077
+        runAsGroup: 10077
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: uninstall
+          image: {{ $values.image | quote }}
+          {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $values.enrolmentResources)) }}
+          command: [bgplb, node-agent, pod, {{ $command }}]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+{{- end }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{- include "bgplb.uninstallHook" (list "cleanup" 3) }}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: bgplb-cleanup}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: bgplb-cleanup, app.kubernetes.io/part-of: bgplb}
+    spec:
+      hostNetwork: true
+      automountServiceAccountToken: false
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:  # any value: a former gateway may be labelled "false"
+              - matchExpressions: [{key: networking.example.net/gateway, operator: Exists}]
+      tolerations: [{operator: Exists}]
+      {{- include "bgplb.fields" (list 6 (merge (pick $values.gateways "priorityClassName") (pick $values "imagePullSecrets"))) }}
+      terminationGracePeriodSeconds: 3
+      securityContext:
+        runAsUser: 0
+        runAsGroup: 0
+        seccompProfile: {type: RuntimeDefault}
+        seLinuxOptions: {type: spc_t}
+      containers:
+        - name: cleanup
+          image: {{ $values.image | quote }}
+          {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $values.enrolmentResources)) }}
+          command: [bgplb, node-agent, pod, purge]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [NET_ADMIN]}
+          volumeMounts:
+            - {name: run, mountPath: /run}
+            # The parents, because a mount point cannot be removed.
+            - {name: host-etc, mountPath: /host/etc}
+            - {name: host-state, mountPath: /host/var/lib}
+            - {name: host-run, mountPath: /host/run}
+            - {name: sysctls, mountPath: /host/proc/sys/net}
+      volumes:
+        - {name: run, emptyDir: {medium: Memory}}
+        - {name: host-etc, hostPath: {path: /etc, type: Directory}}
+        - {name: host-state, hostPath: {path: /var/lib, type: Directory}}
+        - {name: host-run, hostPath: {path: /run, type: Directory}}
+        - {name: sysctls, hostPath: {path: /proc/sys/net, type: Directory}}
+{{- end }}

@@ -1,0 +1,94 @@
+"""Derives a node agent's configuration in a pod from the settings that all gateways share."""
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from pydantic import RootModel
+
+from orchestrator.config import files
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.problems import ConfigError, Problem
+
+PORT = 9179
+LINGER_MS = 3000
+"""Covers replies under way, and lets the leader's word arrive that the node is no longer a gateway."""
+FIXED = (
+    *("name", "state_dir", "run_dir", "net_sysctl_dir", "http.listen", "lan.address"),
+    *("bird.socket", "bird.config_dir", "wireguard.private_key_file"),
+)
+"""Fields that differ between nodes, or that the pod's mounts and probe depend on."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFiles:
+    """The node's files, as a pod sees them below `root`."""
+
+    root: Path
+
+    @property
+    def certificates(self) -> Path:
+        """The folder that the enrolment pod writes to, and where an agent on the host has its configuration."""
+        return self.root / "etc/bgplb"
+
+    @property
+    def state(self) -> Path:
+        """The agent's `state_dir`."""
+        return self.root / "var/lib/bgplb"
+
+    @property
+    def saved_config(self) -> Path:
+        """The last pod's configuration, for the clean-up. It also marks the state as a pod's."""
+        return self.state / "pod.json"
+
+    @property
+    def network_lock(self) -> Path:
+        """The file that an agent on the host locks."""
+        return self.root / "run/bgplb-network.lock"
+
+    @property
+    def net_sysctls(self) -> Path:
+        """A writable /proc/sys/net."""
+        return self.root / "proc/sys/net"
+
+    def host_agent(self) -> Path | None:
+        """Return the configuration file of an agent that is installed on the host, if there is one."""
+        paths = (self.certificates / name for name in ("node-agent.yaml", "edge-agent.yaml"))
+        return next((path for path in paths if path.exists()), None)
+
+
+def for_node(
+    shared: Path, node: NodeFiles, name: str, address: str, routers: tuple[str, ...], *, public: bool
+) -> tuple[bytes, NodeAgentConfig]:
+    """Return one node's configuration, as a file and parsed. Raises ConfigError.
+
+    `routers` is the default of `lan.targets`. With `public`, HTTP is served on `address` instead of loopback.
+    """
+    given = files.load(shared, RootModel[dict[str, Any]]).root
+    if fixed := [field for field in FIXED if _has(given, field)]:
+        raise ConfigError([Problem(str(shared), "", "", "", f"{', '.join(fixed)}: set by the pod; leave it out")])
+    host = "127.0.0.1" if not public else f"[{address}]" if ":" in address else address
+    login = {"ca": "ca.pem", "cert": "etcd.pem", "key": "etcd.key"}
+    defaults: dict[str, Any] = {
+        "name": name,
+        "state_dir": str(node.state),
+        "net_sysctl_dir": str(node.net_sysctls),
+        "linger_ms": LINGER_MS,
+        "etcd": {field: str(node.certificates / file) for field, file in login.items()},
+        "http": {"listen": f"{host}:{PORT}"},
+        "lan": {"address": address, "targets": list(routers)},
+    }
+    sections = {key: defaults[key] | value for key, value in given.items() if _both_maps(defaults.get(key), value)}
+    data = json.dumps(defaults | given | sections, indent=1, default=str).encode()
+    return data, files.parse(data, NodeAgentConfig, str(shared))
+
+
+def _both_maps(one: object, other: object) -> bool:
+    return isinstance(one, dict) and isinstance(other, dict)
+
+
+def _has(settings: dict[str, Any], field: str) -> bool:
+    section, _, name = field.rpartition(".")
+    within = settings.get(section) if section else settings
+    return isinstance(within, dict) and name in within

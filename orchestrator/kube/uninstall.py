@@ -1,0 +1,114 @@
+"""The two steps of `helm uninstall` around the DaemonSet that cleans the nodes. No step waits for a dead node."""
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+import structlog
+
+from fsm.ports import Clock
+from orchestrator.kube.client import Api, ApiError
+
+POLL_S = 0.5
+CLEANUP = "cleanup"
+
+
+class _Exit(msgspec.Struct, frozen=True, rename="camel"):
+    exit_code: int = 1
+
+
+class _State(msgspec.Struct, frozen=True):
+    terminated: _Exit = _Exit()
+
+
+class _Container(msgspec.Struct, frozen=True, rename="camel"):
+    state: _State = _State()
+    last_state: _State = _State()
+
+
+class _Status(msgspec.Struct, frozen=True, rename="camel"):
+    container_statuses: tuple[_Container, ...] = ()
+    observed_generation: int = 0
+    desired_number_scheduled: int = 0
+
+
+class _Head(msgspec.Struct, frozen=True):
+    name: str = ""
+
+
+class _Spec(msgspec.Struct, frozen=True, rename="camel"):
+    node_name: str = ""
+
+
+class _Object(msgspec.Struct, frozen=True):
+    """A Pod or a DaemonSet."""
+
+    metadata: _Head = _Head()
+    spec: _Spec = _Spec()
+    status: _Status = _Status()
+
+    @property
+    def succeeded(self) -> bool:
+        """Whether a container has exited with 0. A DaemonSet's pod never completes; it is restarted."""
+        states = (state for each in self.status.container_statuses for state in (each.state, each.last_state))
+        return any(state.terminated.exit_code == 0 for state in states)
+
+
+class _List(msgspec.Struct, frozen=True):
+    items: tuple[_Object, ...] = ()
+
+
+class Uninstall:
+    """Ends the DaemonSets in `namespace`, waiting at most `patience_s` for the nodes. Methods raise ApiError."""
+
+    def __init__(self, api: Api, clock: Clock, namespace: str, patience_s: float) -> None:
+        self._api, self._clock, self._patience_s = api, clock, patience_s
+        self._sets = f"/apis/apps/v1/namespaces/{namespace}/daemonsets"
+        self._pods = f"/api/v1/namespaces/{namespace}/pods"
+        self._log = structlog.get_logger()
+
+    async def stop(self) -> None:
+        """End the agents, and the enrolment pods, which would write the certificates again."""
+        await self._remove(("gateway", "enrolment"), self._patience_s)
+
+    async def finish(self) -> None:
+        """Wait until the clean-up has succeeded on every node, name those where it has not, and end it."""
+        await self._until(self._cleaned, self._patience_s)
+        for pod in await self._pods_of((CLEANUP,)):
+            if not pod.succeeded:
+                self._log.warning("node not cleaned", node=pod.spec.node_name, pod=pod.metadata.name)
+        await self._remove((CLEANUP,), self._patience_s / 10)
+
+    async def _cleaned(self) -> bool:
+        status = msgspec.json.decode(await self._api.call("GET", f"{self._sets}/{CLEANUP}"), type=_Object).status
+        done = sum(pod.succeeded for pod in await self._pods_of((CLEANUP,)))
+        return bool(status.observed_generation) and done >= status.desired_number_scheduled
+
+    async def _remove(self, sets: tuple[str, ...], patience_s: float) -> None:
+        """Delete DaemonSets and their pods. A pod that no kubelet confirms would block the namespace's deletion."""
+
+        async def gone() -> bool:
+            return not await self._pods_of(sets)
+
+        for name in sets:
+            await self._delete(f"{self._sets}/{name}", {"propagationPolicy": "Background"})
+        await self._until(gone, patience_s)
+        for pod in await self._pods_of(sets):
+            self._log.warning("pod did not end; deleting it by force", node=pod.spec.node_name, pod=pod.metadata.name)
+            await self._delete(f"{self._pods}/{pod.metadata.name}", {"gracePeriodSeconds": "0"})
+
+    async def _pods_of(self, sets: tuple[str, ...]) -> tuple[_Object, ...]:
+        selector = f"app.kubernetes.io/name in ({','.join(f'bgplb-{name}' for name in sets)})"
+        answer = await self._api.call("GET", self._pods, {"labelSelector": selector})
+        return msgspec.json.decode(answer, type=_List).items
+
+    async def _delete(self, path: str, options: dict[str, str]) -> None:
+        try:
+            await self._api.call("DELETE", path, options)
+        except ApiError as error:
+            if error.code != 404:
+                raise
+
+    async def _until(self, condition: Callable[[], Awaitable[bool]], patience_s: float) -> None:
+        deadline_s = self._clock.now() + patience_s
+        while not await condition() and self._clock.now() < deadline_s:
+            await self._clock.sleep(POLL_S)

@@ -1,0 +1,53 @@
+"""Removes what gateway pods have left on a node, but nothing of an agent that is installed on the host."""
+
+import os
+from contextlib import suppress
+
+import structlog
+
+from orchestrator.config.files import load
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.pod import NodeFiles
+from orchestrator.daemon.network_lock import take_network
+from orchestrator.daemon.process import DONE, run
+from orchestrator.store import discovery
+from orchestrator.wiring import cleanup
+
+CERTIFICATES = ("ca.pem", "etcd.pem", "etcd.key")
+
+
+def purge(node: NodeFiles) -> int:
+    """Clean a node on which no agent runs. Raises InstanceError if one does."""
+    foreign_state = (node.state / "instance").exists() and not node.saved_config.exists()
+    if node.host_agent() or foreign_state:
+        structlog.get_logger().info("bgplb is installed on this host; nothing is removed")
+        return DONE
+    lock = take_network(node.network_lock)
+    try:
+        code = remove_all(node)
+        node.network_lock.unlink()
+    finally:
+        os.close(lock)
+    return code
+
+
+def remove_all(node: NodeFiles) -> int:
+    """Remove the kernel state, keys and certificates. The caller holds the node's network lock.
+
+    The saved configuration goes after the kernel state, so that a failed run can be repeated.
+    """
+    if node.saved_config.exists():
+        config = load(node.saved_config, NodeAgentConfig)
+        if (code := run(cleanup.node(config))) != DONE:
+            return code
+        for path in (config.wireguard.private_key_file, node.state / discovery.FILE, node.state / "instance"):
+            path.unlink(missing_ok=True)
+        node.saved_config.unlink()
+    if not any(node.certificates.glob("*.yaml")):  # otherwise an orchestrator or the CLI on the host may use them
+        for name in CERTIFICATES:
+            (node.certificates / name).unlink(missing_ok=True)
+    for folder in (node.state, node.certificates):
+        with suppress(OSError):  # it holds foreign files, or is the mount point of a gateway pod
+            folder.rmdir()
+    structlog.get_logger().info("node cleaned")
+    return DONE
