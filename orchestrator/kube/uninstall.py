@@ -80,8 +80,9 @@ class Uninstall:
 
     async def _cleaned(self) -> bool:
         status = msgspec.json.decode(await self._api.call("GET", f"{self._sets}/{CLEANUP}"), type=_Object).status
-        done = sum(pod.succeeded for pod in await self._pods_of((CLEANUP,)))
-        return bool(status.observed_generation) and done >= status.desired_number_scheduled
+        pods = await self._pods_of((CLEANUP,))
+        all_created = status.observed_generation > 0 and len(pods) >= status.desired_number_scheduled
+        return all_created and all(pod.succeeded for pod in pods)
 
     async def _remove(self, sets: tuple[str, ...], patience_s: float) -> None:
         """Delete DaemonSets and their pods. A pod that no kubelet confirms would block the namespace's deletion."""

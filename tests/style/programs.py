@@ -10,6 +10,7 @@ ALLOWED = frozenset(
         "nft",
         "ip",
         "wireguard-go",
+        "bird",  # only the first process of a gateway pod's BIRD container, which becomes it
         "journalctl",
         "systemctl",
         "systemd-sysusers",

@@ -1,4 +1,5 @@
 {{- if include "bgplb.gatewaysInPods" . }}
+{{- if not (or .Values.server .Values.nodes) }}{{ fail "gateways.inPods needs `server` or `nodes`, for the certificates" }}{{ end }}
 {{- $values := include "bgplb.values" . | fromYaml }}
 {{- $gateways := $values.gateways }}
 {{- $monitored := dig "podMonitor" "enabled" false $values }}

@@ -1,0 +1,126 @@
+"""The gateway DaemonSet and the uninstall hooks: what the chart renders, and the hooks against a real API server."""
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from orchestrator.config.pod import PORT, NodeFiles, for_node
+from orchestrator.daemon.clock import BootClock
+from orchestrator.kube.client import Api
+from orchestrator.kube.uninstall import Uninstall
+from tests.kubernetes.chart import CHART, helm, objects
+from tests.kubernetes.cluster import ControlPlane
+
+SERVER = "--set=server=203.0.113.10:8443"
+HOST = NodeFiles(Path("/host"))
+
+
+def one(kind: str, name: str, *options: str) -> dict[str, Any]:
+    (found,) = (each for each in objects(SERVER, *options) if (each["kind"], each["metadata"]["name"]) == (kind, name))
+    return found
+
+
+def hooks() -> list[dict[str, Any]]:
+    found = [each for each in objects(SERVER) if "helm.sh/hook" in each["metadata"].get("annotations", {})]
+    return sorted(found, key=lambda each: int(each["metadata"]["annotations"]["helm.sh/hook-weight"]))
+
+
+def test_the_pod_has_only_the_rights_that_it_needs() -> None:
+    pod = one("DaemonSet", "gateway")["spec"]["template"]["spec"]
+    (bird,), (agent,) = pod["initContainers"], pod["containers"]
+    assert bird["restartPolicy"] == "Always", "BIRD must outlast the handover"
+    assert pod["automountServiceAccountToken"] is False
+    assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    for container, special in ((bird, "NET_BIND_SERVICE"), (agent, "SYS_ADMIN")):
+        assert container["securityContext"] == {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN", "NET_RAW", special, "SYS_NICE"]},
+        }
+    on_host = {each["name"]: each["hostPath"]["path"] for each in pod["volumes"] if "hostPath" in each}
+    mounted = {each["mountPath"]: on_host[each["name"]] for each in agent["volumeMounts"] if each["name"] in on_host}
+    needed = map(str, (HOST.certificates, HOST.state, HOST.network_lock, HOST.net_sysctls, "/dev/net/tun"))
+    assert mounted == {path: path.removeprefix("/host") for path in needed}
+
+
+def test_the_values_become_a_valid_configuration_and_a_change_restarts_the_pods(tmp_path: Path) -> None:
+    (values := tmp_path / "values.yaml").write_text("gateways: {config: {marks: {mask: 0xf0000000}}}")
+    (shared := tmp_path / "shared.yaml").write_text(one("ConfigMap", "gateway", f"-f{values}")["data"]["shared.yaml"])
+    _, config = for_node(shared, HOST, "gw-a", "10.10.0.11", (), public=False)
+    assert (config.etcd.endpoints, config.marks.mask) == (("https://203.0.113.10:2379",), 0xF000_0000)
+    assert one("DaemonSet", "gateway", f"-f{values}")["spec"] != one("DaemonSet", "gateway")["spec"]
+
+
+def test_the_probe_follows_the_address_that_metrics_are_served_on() -> None:
+    monitored = "--set=podMonitor.enabled=true"
+    for options, host in (((), "127.0.0.1"), ((monitored,), None)):
+        (agent,) = one("DaemonSet", "gateway", *options)["spec"]["template"]["spec"]["containers"]
+        probe = agent["readinessProbe"]["httpGet"]
+        assert (probe["path"], probe.get("host"), agent["ports"][0]["containerPort"]) == ("/standbyz", host, PORT)
+        assert ("--public-metrics" in agent["command"]) == (host is None)
+    assert one("PodMonitor", "gateway", monitored)["spec"]["namespaceSelector"] == {"matchNames": ["bgplb-nodes"]}
+
+
+def test_with_agents_on_the_hosts_there_is_no_pod_and_no_clean_up() -> None:
+    names = {each["metadata"]["name"] for each in objects(SERVER, "--set=gateways.inPods=false")}
+    assert "enrolment" in names and not names & {"gateway", "cleanup", "uninstall"}
+
+
+@pytest.mark.parametrize(("option", "said"), [("nodes=false", "`nodes`"), ("nodes=true", "`gateways.etcdEndpoints`")])
+def test_pods_without_a_server_need_more_values(option: str, said: str) -> None:
+    done = helm("template", str(CHART), "--set=gateways.inPods=true", f"--set={option}")
+    assert done.returncode != 0 and said in done.stderr
+
+
+def test_the_nodes_are_purged_after_the_pods_have_ended() -> None:
+    assert [each["metadata"]["name"] for each in hooks()][-3:] == ["stop-all", "cleanup", "await-purge"]
+
+
+async def test_an_uninstallation_names_a_dead_node_and_does_not_wait_for_it(kubernetes: ControlPlane) -> None:
+    namespace = "gateway-pods"
+    text = json.dumps([*hooks(), one("DaemonSet", "gateway"), one("DaemonSet", "enrolment")])
+    # Controllers may be running: they must neither adopt this test's pods nor make any.
+    text = text.replace('name": "bgplb-', 'name": "unused-').replace("example.net/gateway", "example.net/unused")
+    text = text.replace('"backoffLimit"', '"suspend": true, "backoffLimit"')
+    kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
+    kubernetes.apply(*json.loads(text.replace("bgplb-nodes", namespace)))
+    pods, sets = f"/api/v1/namespaces/{namespace}/pods", f"/apis/apps/v1/namespaces/{namespace}/daemonsets"
+
+    def put_status(path: str, status: dict[str, Any]) -> None:
+        found = kubernetes.call("GET", path)[1]
+        del found["metadata"]["resourceVersion"]
+        code, answer = kubernetes.call("PUT", f"{path}/status", found | {"status": found["status"] | status})
+        assert code == 200, answer
+
+    def left(path: str) -> set[str]:
+        return {each["metadata"]["name"] for each in kubernetes.call("GET", path)[1]["items"]}
+
+    def ends(node: str, exit_code: int) -> None:
+        container = {"name": "c", "image": "i", "lastState": {"terminated": {"exitCode": exit_code}}}
+        put_status(f"{pods}/cleanup-{node}", {"containerStatuses": [container]})
+
+    for name in ("gateway-dead", "enrolment-dead", "cleanup-dead", "cleanup-good", "other-good"):
+        kind, node = name.split("-")
+        head = {"name": name, "labels": {"app.kubernetes.io/name": f"bgplb-{kind}"}}
+        spec = {"nodeName": node, "serviceAccountName": "uninstall", "containers": [{"name": "c", "image": "i"}]}
+        assert kubernetes.call("POST", pods, {"metadata": head, "spec": spec})[0] == 201
+    put_status(f"{sets}/cleanup", {"observedGeneration": 1, "desiredNumberScheduled": 2})
+    api = Api(kubernetes.account_kubeconfig(namespace, "uninstall"))
+    try:
+        await Uninstall(api, BootClock(), namespace, 0).stop()
+        assert (left(sets), left(pods)) == ({"cleanup"}, {"cleanup-dead", "cleanup-good", "other-good"})
+        ends("good", 0)
+        ends("dead", 6)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(Uninstall(api, BootClock(), namespace, 600).finish(), 0.7)
+        assert left(sets) == {"cleanup"}
+        with capture_logs() as logged:
+            await Uninstall(api, BootClock(), namespace, 0).finish()
+    finally:
+        await api.close()
+    assert [line["node"] for line in logged if line["event"] == "node not cleaned"] == ["dead"]
+    assert (left(sets), left(pods)) == (set(), {"other-good"})

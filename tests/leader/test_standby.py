@@ -1,0 +1,64 @@
+"""The leader tells a gateway that asks whether it could take every pool, so that restarts can follow one another."""
+
+from dataclasses import replace
+
+from fsm.records import NodeReport, Precondition, StandbyAnswer, SyncReport
+from tests.leader.model import KEYS, MAIL, WEB, World
+from tests.leader.test_pool_health import together
+
+KEEPING = replace(WEB, session_addresses=("10.10.0.200",))
+
+
+def key(name: str = "gw-b") -> str:
+    return KEYS.desired("node", name, "standby", "answer")
+
+
+async def answer(world, leader, name="gw-b", **fields) -> str:
+    world.lan[name] = replace(NodeReport(f"i-{name}", True, standby_query="q1"), **fields)
+    await world.round(leader, ticks=4)
+    found = world.read(key(name), StandbyAnswer)
+    assert found.query == "q1"
+    return found.missing
+
+
+async def test_an_answer_exists_only_while_a_gateway_asks():
+    world, leader = await together(WEB, MAIL)
+    assert not world.present(key())
+    assert await answer(world, leader) == ""
+    world.lan["gw-b"] = NodeReport("i-gw-b", True)
+    await world.round(leader, ticks=4)
+    assert not world.present(key())
+
+
+async def test_the_answer_names_the_pool_and_what_is_missing():
+    world, leader = await together(WEB)
+    failed = (Precondition("bird", False),)
+    assert await answer(world, leader, ready=False, preconditions=failed) == "pool web: preconditions: bird"
+    assert await answer(world, leader) == ""
+
+
+async def test_a_drained_gateway_is_no_standby():
+    world, leader = await together(WEB)
+    world.ask("gateway-drain", "gw-b")
+    assert await answer(world, leader) == "pool web: drained"
+
+
+async def test_a_pool_with_session_addresses_needs_the_owners_connections():
+    world, leader = await together(KEEPING, MAIL)
+    silent = await answer(world, leader, sync=SyncReport({"gw-a": "silent"}))
+    assert silent == "pool web: conntrack sync with gw-a is silent"
+    assert await answer(world, leader, sync=SyncReport({"gw-a": "ok"})) == ""
+
+
+async def test_the_last_gateway_does_not_wait_for_a_peer_or_for_the_end_of_a_drain():
+    world, leader = await together(KEEPING)
+    world.power_cut("gw-b")
+    world.ask("gateway-drain", "gw-a")
+    await world.round(leader, ticks=8)
+    assert await answer(world, leader, "gw-a", sync=SyncReport({"gw-b": "silent"})) == ""
+
+
+async def test_a_gateway_without_pools_has_nothing_to_wait_for():
+    world = World()
+    leader = world.leader()
+    assert await answer(world, leader, ready=False) == ""

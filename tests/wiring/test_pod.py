@@ -1,0 +1,137 @@
+"""A gateway pod's first process, with the pod's capabilities and a read-only /proc/sys, and the clean-up after it."""
+
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import trustme
+
+from fsm.records import AgentBase, NodePool
+from orchestrator.agents.node.state import NodeState
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.pod import NodeFiles
+from orchestrator.daemon.instance import InstanceError
+from orchestrator.daemon.state_file import save
+from orchestrator.wiring.pod import run_agent
+from orchestrator.wiring.pod_cleanup import CERTIFICATES, purge
+from tests.agents.fakes import WEB, base
+from tests.wiring.box import PYTHON, Box, Daemon, need
+from tests.wiring.test_cleanup import ours, plant, sysctls
+from tests.wiring.test_daemons import with_keys
+
+pytestmark = [pytest.mark.root]
+
+SHARED = {"etcd": {"endpoints": ["https://127.0.0.1:1"]}, "linger_ms": 1000}
+IN_POD = """
+import pathlib, sys
+from orchestrator.cli.environment import Environment
+from orchestrator.cli.main import app
+app(["node-agent", "pod", *sys.argv[2:]], obj=Environment(etc=pathlib.Path(sys.argv[1])))
+"""
+
+
+def node_in(folder: Path) -> NodeFiles:
+    node = NodeFiles(folder / "host")
+    for each in (node.certificates, node.state, node.net_sysctls, node.network_lock.parent):
+        each.mkdir(parents=True)
+    return node
+
+
+def files(node: NodeFiles) -> set[str]:
+    return {path.name for top in ("etc", "run", "var/lib") for path in (node.root / top).rglob("*")}
+
+
+def container(box: Box, node: NodeFiles, capabilities: str, *words: str) -> Daemon:
+    limits = ("setpriv", "--no-new-privs", f"--bounding-set=-all,{capabilities}")
+    return box.start(*limits, PYTHON, "-c", IN_POD, str(box.folder), *words, f"--host={node.root}")
+
+
+def gateway(box: Box, node: NodeFiles) -> Daemon:
+    (shared := box.folder / "shared.yaml").write_text(json.dumps(SHARED))
+    words = ("run", str(shared), "--node=gw-a", "--address=10.10.0.11")
+    return container(box, node, "+net_admin,+net_raw,+sys_admin,+sys_nice", *words)
+
+
+def enrol(node: NodeFiles) -> None:
+    authority = trustme.CA()
+    issued = authority.issue_cert("gw-a")
+    issued.private_key_pem.write_to_path(node.certificates / "etcd.key")
+    (node.certificates / "etcd.key").chmod(0o600)
+    authority.cert_pem.write_to_path(node.certificates / "ca.pem")
+    issued.cert_chain_pems[0].write_to_path(node.root / "new")
+    (node.root / "new").rename(node.certificates / "etcd.pem")
+
+
+def agent_of(pod: Daemon) -> int:
+    (child,) = Path(f"/proc/{pod.process.pid}/task/{pod.process.pid}/children").read_text().split()
+    return int(child)
+
+
+@pytest.fixture
+def node(box: Box) -> NodeFiles:
+    need("wireguard-go", "setpriv")
+    made = node_in(box.folder)
+    plant(box)
+    box.run("ip", "route", "replace", "198.51.100.0/24", "via", "10.10.0.1")  # stands for the default route
+    box.run("mount", "--bind", "/proc/sys/net", str(made.net_sysctls))
+    box.run("mount", "--bind", "-o", "ro", "/proc/sys", "/proc/sys")
+    save(made.state / "node.json", NodeState(with_keys(base("node", "gw-a", WEB)), {"web": NodePool(WEB, False, 3)}))
+    return made
+
+
+def test_from_the_first_start_to_the_uninstallation(box: Box, node: NodeFiles) -> None:
+    before, pod = sysctls(box), gateway(box, node)
+    try:
+        box.wait(lambda: pod.events("waiting for the certificate"), "the wait")
+        enrol(node)
+        box.wait(lambda: {"rule 10077", "link bgplb-e0", "link bgplb-p0"} <= ours(box).keys(), "the agent's work")
+        assert json.loads(node.saved_config.read_text())["lan"]["targets"] == ["10.10.0.1"]
+        assert os.getpriority(os.PRIO_PROCESS, agent_of(pod)) == -15
+        tunnel, responder = (box.run("cat", f"/sys/class/net/bgplb-{name}/ifindex").stdout for name in ("e0", "p0"))
+
+        os.kill(agent_of(pod), signal.SIGKILL)
+        refused = container(box, node, "+net_admin", "purge")
+        box.wait(lambda: len(pod.events("started")) == 2, "a restart")
+        assert box.run("cat", *(f"/sys/class/net/bgplb-{n}/ifindex" for n in ("e0", "p0"))).stdout == tunnel + responder
+        assert refused.end() == 6, "the node's network lock is held even between two agents"
+    finally:
+        code, took_s = pod.terminate()
+    assert code == 0, pod.log.read_text()
+    assert took_s > 1, "it lingers"
+    assert files(node) >= {"wireguard.key", *CERTIFICATES}, "an update keeps them"
+    assert sysctls(box) != before
+
+    assert container(box, node, "+net_admin", "purge").end() == 0
+    assert (ours(box), files(node), sysctls(box)) == ({}, set(), before)
+
+
+def test_a_pod_that_ends_just_after_its_gateway_was_removed_cleans_the_node(box: Box, node: NodeFiles) -> None:
+    pod = gateway(box, node)
+    try:
+        box.wait(lambda: pod.events("waiting for the certificate"), "the agent")
+        (node.certificates / "etcd.key").touch()
+        save(node.state / "node.json", NodeState(AgentBase()))
+    finally:
+        code, _ = pod.terminate()
+    assert (code, files(node)) == (0, {node.network_lock.name}), pod.log.read_text()
+
+
+def test_a_pod_does_not_start_beside_an_agent_on_the_host(tmp_path: Path) -> None:
+    node = node_in(tmp_path)
+    (node.certificates / "node-agent.yaml").touch()
+    config = NodeAgentConfig.model_validate({"name": "gw-a", "lan": {"address": "10.10.0.11"}, **SHARED})
+    with pytest.raises(InstanceError, match=r"an agent on the host \(/etc/bgplb/node-agent.yaml\)"):
+        run_agent(config, b"", tmp_path / "missing" / "node-agent.yaml", node)
+    assert files(node) == {"bgplb", "node-agent.yaml"}
+
+
+@pytest.mark.parametrize("sign", ["etc/bgplb/node-agent.yaml", "etc/bgplb/edge-agent.yaml", "var/lib/bgplb/instance"])
+def test_an_installation_on_the_host_is_not_purged(tmp_path: Path, sign: str) -> None:
+    node = node_in(tmp_path)
+    for path in (node.root / sign, node.certificates / "etcd.key", node.state / "wireguard.key", node.network_lock):
+        path.touch()
+    before = files(node)
+    assert purge(node) == 0
+    assert files(node) == before
