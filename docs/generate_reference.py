@@ -139,7 +139,6 @@ check what concerns several objects; there is no webhook:
   namespace or labels may not use the pool. With 1,000 pools this check takes a seventh of a second per Service; with
   more than some 300, leave it out.
 - `bgplb-reserved` refuses a Service that names MetalLB's pool of reserved addresses directly.
-- `bgplb-service-advice` refuses nothing; it warns of `externalTrafficPolicy: Local`.
 - `bgplb-vpc-owner` refuses a NetworkEgressPolicy for a VPC that its namespace does not own
   ([egress.md](../egress.md)).
 - `bgplb-advertisements` refuses an L2Advertisement or BGPAdvertisement of MetalLB that would announce bgplb's pools.

@@ -7,15 +7,17 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from ipaddress import ip_network
 
+from fsm.local_traffic import NO_ENDPOINTS, endpoint_conditions
 from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolRecord, PoolSpec
 from fsm.records.forwarding import digest
 from fsm.service import SERVICE_DOWN, with_service
+from fsm.shared_ports import claim_faults, refusal_conditions
 from fsm.witness import GatewayView
 
 EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN = "EdgeDown", "PathBlocked", "FamilyDown"
 NOT_MAPPED = "PortsNotMapped"
 """A reason of PathBlocked: an edge does not confirm the pool's port mappings or proxy entries."""
-UNSERVED_CONDITIONS = frozenset({EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN, SERVICE_DOWN})
+UNSERVED_CONDITIONS = frozenset({EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN, SERVICE_DOWN, NO_ENDPOINTS})
 """Conditions that mean an outage, whatever the pool's state."""
 
 
@@ -59,7 +61,8 @@ def path_conditions(
     if set(edges) <= set(owner.dead_edges):
         text = f"{', '.join(edges)}: no heartbeat from the agent, and {owner.name} receives nothing through the tunnel"
         found.append(Condition(EDGE_DOWN, "NoEdgeAlive", text))
-    blocking = {edge: fault for edge, fault in owner.edge_faults if blocks(fault, spec.addresses)}
+    declined = [fault for _, _, fault in claim_faults(spec, owner.edge_faults)]  # these affect only one Service
+    blocking = {edge: f for edge, f in owner.edge_faults if blocks(f, spec.addresses) and f not in declined}
     if not set(edges) <= {*blocking, *owner.dead_edges}:
         blocking = {}
     if own := next((fault for fault in owner.faults if blocks(fault, spec.addresses)), None):
@@ -74,6 +77,11 @@ def path_conditions(
         text = f"{owner.lost_family} is down on {owner.name} and on every standby; the other family works"
         found.append(Condition(FAMILY_DOWN, "NoGatewayServesIt", text))
     return found
+
+
+def kubernetes_conditions(spec: PoolSpec, owner: GatewayView) -> list[Condition]:
+    """Return the conditions that name the pool's Kubernetes Services which lack an endpoint or a port."""
+    return [*endpoint_conditions(spec, owner.name), *refusal_conditions(spec, owner.edge_faults)]
 
 
 def blocks(fault: PathFault, prefixes: Collection[str]) -> bool:

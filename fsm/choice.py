@@ -5,6 +5,7 @@ A failover plan authorises an edge in advance to move a pool to a given gateway 
 
 from collections.abc import Iterable
 
+from fsm.local_traffic import by_endpoints, is_all_local, unserved
 from fsm.placement import rank
 from fsm.pool_view import PoolView
 from fsm.records import PoolRecord
@@ -18,7 +19,7 @@ PLANS = 2
 def candidates(record: PoolRecord, view: PoolView, but: Iterable[str | None] = ()) -> tuple[str, ...]:
     """Return the gateways, except those in `but`, that are ready to take the pool now, best first."""
     excluded = set(but)
-    return rank(record.name, (g.name for g in view.gateways.values() if g.ready and g.name not in excluded))
+    return _ranked(record, view, (g.name for g in view.gateways.values() if g.ready and g.name not in excluded))
 
 
 def best(record: PoolRecord, view: PoolView, *but: str | None) -> str | None:
@@ -76,8 +77,8 @@ def successors(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
         return ()
     armed = {plan.target for plan in record.plan}
     fit = (g.name for g in view.gateways.values() if g.ready or (g.usable and g.name in armed))
-    first = tuple(name for name in rank(record.name, fit) if name != record.owner)
-    return (*first, *answering(record, view, (record.owner, *first), armed))[:PLANS]
+    first = tuple(name for name in _ranked(record, view, fit) if name != record.owner)
+    return _serving_first(view, (*first, *answering(record, view, (record.owner, *first), armed)))[:PLANS]
 
 
 def answering(
@@ -95,7 +96,19 @@ def answering(
         and not g.leaving
         and g.name not in excluded
     }
-    return tuple(sorted(rank(record.name, reachable), key=lambda name: _degradation(reachable[name])))
+    return _serving_first(view, sorted(_ranked(record, view, reachable), key=lambda n: _degradation(reachable[n])))
+
+
+def _ranked(record: PoolRecord, view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:
+    """Order equally healthy gateways: by the endpoints of the pool's Local Services, then by its placement."""
+    return by_endpoints(view.spec, rank(record.name, gateways))
+
+
+def _serving_first(view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:
+    """For a pool of only Local Services, put even a degraded gateway with endpoints before one without."""
+    if not is_all_local(view.spec):
+        return tuple(gateways)
+    return tuple(sorted(gateways, key=lambda name: (view.gateways[name].blocked, len(unserved(view.spec, name)))))
 
 
 def _degradation(gateway: GatewayView) -> tuple[bool, ...]:

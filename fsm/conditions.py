@@ -7,11 +7,12 @@ authorises an edge in advance to move a pool to a given gateway without the lead
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fsm.availability import path_conditions
+from fsm.availability import kubernetes_conditions, path_conditions
 from fsm.choice import candidates, moves_itself, rescuer
 from fsm.conntrack_sync import sync_conditions
 from fsm.edge_numbers import WITH_PAST, incarnation_of
 from fsm.evaluate import BAD, damped, wants_hold
+from fsm.local_traffic import drain_conditions
 from fsm.pool_view import PoolView, all_edges_fresh, announced_still
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord
 from fsm.service import service_conditions
@@ -47,6 +48,7 @@ def conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
     if owner is not None and view.spec is not None:
         found += path_conditions(view.spec, owner, view.edges, view.edge_reports)
         found += service_conditions(record.owner, view.gateways, view.node_reports)
+        found += kubernetes_conditions(view.spec, owner) + drain_conditions(view.spec, owner, view.gateways)
         found += sync_conditions(view.spec, owner, view.gateways)
     unreachable = [name for name, liveness in view.edges.items() if liveness.heartbeat is not Heartbeat.FRESH]
     if unreachable or not all_edges_fresh(view):

@@ -11,6 +11,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
 from fsm.features import needs_of
+from fsm.local_traffic import local_services
 from fsm.records import (
     AgentBase,
     EdgeGatewaySpec,
@@ -115,6 +116,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
         for edge in group.edges:
             wanted[EDGE, edge.name] = command
     holder = _session_address_holder(record)
+    direct = tuple(sorted({each.address for each in local_services(spec)})) if spec.session_addresses else ()
     standbys = [plan.target for plan in record.plan] if spec.locator else []
     for gateway in group.gateways:
         position = standbys.index(gateway) + 1 if gateway in standbys else 0
@@ -130,6 +132,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
             holds,
             health_check=None if spec.empty else spec.health_check,
             forwards=spec.forwards,
+            direct=direct,
         )
     return wanted
 

@@ -45,6 +45,8 @@ class SessionRules:
     """This host's LAN addresses. A backend that listens on one can be reached from the next owner too."""
     exempt: tuple[tuple[str, str], ...] = ()
     """(session address, backend) pairs that get no source NAT here, because the backend would not answer."""
+    direct: tuple[str, ...] = ()
+    """Pool addresses that get no source NAT, because their backends must see the client."""
 
     def ruleset(self) -> str:
         """Render the source NAT and conntrack zone chains as normalised nftables JSON."""
@@ -52,6 +54,7 @@ class SessionRules:
         # After a move a backend may send first. That looks like a new connection, which a CNI would masquerade.
         unchanged = [[is_(_field(a, "daddr"), a), _snat(a, _field(a, "saddr"))] for a in addresses]
         not_from_edge = [[is_({"&": [{"ct": {"key": "mark"}}, self.mask]}, 0), _ACCEPT]] if self.mask else []
+        skipped = [*not_from_edge, *([is_(_original(a, "daddr"), a), _ACCEPT] for a in self.direct)]
         zone = _assign({"ct": {"key": "zone"}}, TRANSIT_ZONE)
         requests = [[is_(_field(a, "saddr"), a), zone] for a in addresses]
         replies = [[is_(_field(a, "daddr"), a), _is_local("daddr", "!="), zone] for a in addresses]
@@ -65,8 +68,8 @@ class SessionRules:
                 chain("transit_output", "filter", "output", _RAW),
             ],
             [
-                *rules("sessions", [*unchanged, *not_from_edge, *self._forwarded()]),
-                *rules("sessions_input", [*not_from_edge, *self._delivered()]),
+                *rules("sessions", [*unchanged, *skipped, *self._forwarded()]),
+                *rules("sessions_input", [*skipped, *self._delivered()]),
                 *rules("transit", [*requests, from_lan, *replies]),
                 *rules("transit_output", replies),
             ],

@@ -15,7 +15,7 @@ groups:
         annotations:
           summary: "{{ $labels.pool }} has no service: its traffic goes to {{ $labels.gateway }}, which does not answer"
       - alert: BgplbPoolUnserved
-        expr: max by (pool, type) (bgplb_pool_condition{type=~"EdgeDown|PathBlocked|ServiceDown|FamilyDown"}) == 1
+        expr: max by (pool, type) (bgplb_pool_condition{type=~"EdgeDown|PathBlocked|ServiceDown|FamilyDown|NoLocalEndpoints"}) == 1
         for: 5s
         labels: {severity: page}
         annotations:

@@ -57,6 +57,10 @@ class PortRule:
 class PortMapping(PortRule):
     """On an edge: sends ports of `address` to the pool address `to`. An empty `address` means all of the edge's own."""
 
+    def declined(self, why: str) -> str:
+        """Return the text of the fault by which an edge declines this mapping."""
+        return f"{self.label} is not forwarded: {why}"
+
 
 @dataclass(frozen=True, slots=True)
 class Forward(PortRule):

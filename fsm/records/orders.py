@@ -118,6 +118,8 @@ class NodePool:
     schema: int = SCHEMA
     health_check: HealthCheck | None = None
     forwards: tuple[Forward, ...] = ()
+    direct: tuple[str, ...] = ()
+    """Pool addresses whose backends must see the client, so that `session_addresses` do not apply to them."""
 
 
 @dataclass(frozen=True, slots=True)

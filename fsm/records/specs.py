@@ -11,6 +11,7 @@ from fsm.records.cluster import PodTarget
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.schema import SCHEMA
+from fsm.records.services import PoolServices, PortRange
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +156,24 @@ class PoolSpec:
     forwards: tuple[Forward, ...] = ()
     proxy_neighbors: bool = False
     """Whether the edges answer ARP and NDP for the pool's addresses."""
+    shared_ports: tuple[PortRange, ...] = ()
+    """The ports of the edges' own addresses that the pool's Services may claim."""
+    services: PoolServices | None = None
+    """What its Services require of it, if anything. Only set with Kubernetes."""
+
+    def stated(self) -> "PoolSpec":
+        """Return the spec without `services` and the port mappings that were derived from them."""
+        if self.services is None:
+            return self
+        derived = {claim.mapping for claim in self.services.claims}
+        return replace(self, services=None, port_mappings=tuple(m for m in self.port_mappings if m not in derived))
+
+    def serving(self, services: PoolServices | None) -> "PoolSpec":
+        """Return this stated spec with `services` and the port mappings of their claims."""
+        if services is None or services == PoolServices():
+            return self
+        derived = (claim.mapping for claim in services.claims)
+        return replace(self, services=services, port_mappings=(*self.port_mappings, *derived))
 
     @property
     def checked(self) -> bool:

@@ -132,6 +132,9 @@ def _check_values(pool: EdgePool | NodePool) -> None:
         _check_health_check(pool.health_check, pool.prefixes)
     for rule in pool.port_mappings if isinstance(pool, EdgePool) else pool.forwards:
         _check_port_rule(rule)
+    for address in pool.direct if isinstance(pool, NodePool) else ():
+        if "%" in address or str(ip_address(address)) != address:
+            raise ValueError(f"{_short(address)} is not a plain IP address")
     if isinstance(pool, EdgePool) and pool.proxy_neighbors:
         _within(0, MAX_PROXIED)(sum(ip_network(prefix).num_addresses for prefix in pool.prefixes))
     plans = pool.plan if isinstance(pool, EdgePool) else ()

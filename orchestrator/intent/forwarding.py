@@ -1,4 +1,4 @@
-"""Models the `portMappings` and `forwards` of an EIPPool."""
+"""Models the `portMappings`, `sharedPorts` and `forwards` of an EIPPool."""
 
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Self
 from pydantic import ConfigDict, JsonValue, model_validator
 
 from fsm.records.forwarding import MAX_SHIFTED, Forward, PortMapping, PortRule
+from fsm.records.services import PortRange
 from orchestrator.config.problems import refuse, setting
 from orchestrator.intent.fields import LONGEST_PREFIX, RULES, Check, Manifest, matching
 
@@ -86,6 +87,21 @@ class PortMappingSpec(_Ports):
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
         refuse(list(_errors(self.record())))
+        return self
+
+
+class SharedPortsSpec(_Ports):
+    """Ports of the edges' own addresses that Services may claim."""
+
+    model_config = ConfigDict(json_schema_extra={RULES: _RELATIONS[:1]})
+
+    def record(self) -> PortRange:
+        """Convert this entry to the record that is stored in etcd as part of the pool's spec."""
+        return PortRange(*self._range())
+
+    @model_validator(mode="after")
+    def _check_relations(self) -> Self:
+        refuse([("endPort", ASCENDING)] if self.record().end_port < self.port else [])
         return self
 
 

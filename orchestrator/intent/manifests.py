@@ -74,6 +74,7 @@ class EIPPool(Manifest):
             manual=spec.failover == "Manual",
             health_check=spec.health_check.record() if spec.health_check else None,
             port_mappings=tuple(each.record() for each in spec.port_mappings),
+            shared_ports=tuple(each.record() for each in spec.shared_ports),
             forwards=tuple(each.record() for each in spec.forwards),
             proxy_neighbors=spec.proxy_neighbors,
         )

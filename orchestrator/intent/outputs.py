@@ -67,6 +67,12 @@ class EIPPoolStatus(Manifest):
     metallb_pool: str | None = setting(
         None, "MetalLB's IPAddressPool with the same prefixes", allowed="NAMESPACE/NAME", max_length=317
     )
+    public_address: str | None = setting(
+        None,
+        "With `sharedPorts`: where clients reach the pool's Services",
+        allowed="the edges' endpoints, separated by commas",
+        max_length=1000,
+    )
     released: Annotated[tuple[Released, ...], Field(strict=False), Keyed("service")] = setting(
         (),
         "Deleted Services that get their addresses back when they are created again",

@@ -25,7 +25,7 @@ from orchestrator.intent.fields import (
     prefix,
     within,
 )
-from orchestrator.intent.forwarding import ForwardSpec, PortMappingSpec, overlap_errors
+from orchestrator.intent.forwarding import ForwardSpec, PortMappingSpec, SharedPortsSpec, overlap_errors
 
 MAX_PREFIXES = 64
 AGGREGATE_RULE = "an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24"
@@ -321,6 +321,13 @@ class EIPPoolSpec(Manifest):
         (),
         "Ports of a shared public address that the edges send to this pool",
         allowed="a list of up to 64 mappings with protocol, port and to",
+        max_length=64,
+    )
+    shared_ports: Annotated[tuple[SharedPortsSpec, ...], Field(strict=False)] = setting(
+        (),
+        "Ports of the edges' own addresses that the pool's Kubernetes Services may claim. A Service gets those of its "
+        "ports that are listed and free",
+        allowed="a list of up to 64 mappings with protocol and port",
         max_length=64,
     )
     forwards: Annotated[tuple[ForwardSpec, ...], Field(strict=False)] = setting(

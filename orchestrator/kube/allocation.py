@@ -19,15 +19,15 @@ from orchestrator.kube.informer import Followed
 from orchestrator.kube.released_addresses import Memory
 from orchestrator.kube.resources import SERVICES
 from orchestrator.kube.service import WAITING as WAITING_CONDITION
-from orchestrator.kube.service import Service, read_service
+from orchestrator.kube.service import Served, Service, read_service
 from orchestrator.kube.workqueue import Mirror, Subject
 
 WAIT_S = 3.0
 """How long a Service may be pending before it gets a Waiting condition. MetalLB normally assigns an address sooner."""
 BALANCERS = "spec.type=LoadBalancer"
 """The field selector for the Services to watch."""
-TOLD, WAITING = "Service", "waiting Service"
-"""The two kinds of work item: update a Service's MetalLB annotations, and update its Waiting condition."""
+TOLD, WAITING, SERVED = "Service", "waiting Service", "served Service"
+"""The kinds of work item: update a Service's MetalLB annotations, its Waiting condition, or its Served condition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +55,16 @@ class Allocation:
         pools: Pools,
         changed: Callable[[Iterable[str]], None],
     ) -> None:
-        """Set up the Service informer and work queue. `changed` receives the IPs that Services gain or release."""
+        """Set up the Service informer and work queue.
+
+        `changed` receives the IPs that Services gain or release. It is also called if their policy or ports change.
+        """
         self._wall_ms, self._pools, self._changed = wall_ms, pools, changed
         self._condition = api.in_group(WAITING_CONDITION)
+        self._in_group = api.in_group
+        self._observed: dict[str, Served | None] = {}
+        self._confirmed: dict[str, Served | None] = {}
+        """The Served conditions that differ from a Service's current one: as last computed, and to be written."""
         self._classes: Counter[str] = Counter()
         """The number of Services with an address from MetalLB, by `loadBalancerClass`."""
         read = partial(read_service, group=api.group)
@@ -92,8 +99,10 @@ class Allocation:
             self.memory.keep(pool.name, key, had)
         elif now is not None and has:
             self.memory.forget(now.pool, key)
-        if had != has:
+        if had != has or (has and _requirements(before) != _requirements(now)):
             self._changed(had ^ has)
+        if now is None or before is None or before.served != now.served:
+            self._confirmed.pop(key, None)
         if now is None:
             return
         if any(patches.for_service(now, self._annotations(key, now))):
@@ -116,6 +125,18 @@ class Allocation:
             self._pool_states[pool] = now
             self._enqueue_dependents(pool)
 
+    def report(self, served: Callable[[Service], Served | None]) -> None:
+        """Queue the Services whose Served condition differs from `served`, in the same way as at the previous call.
+
+        Called periodically, this skips the transient states of a move.
+        """
+        wanted = ((service, served(service)) for service in self.followed.objects.values())
+        observed = {service.key: state for service, state in wanted if state != service.served}
+        confirmed = {key: state for key, state in observed.items() if (key, state) in self._observed.items()}
+        for key, _ in confirmed.items() - self._confirmed.items():
+            self.mirror.look((SERVED, key), 0.0)
+        self._observed, self._confirmed = observed, confirmed
+
     def _enqueue_dependents(self, dependency: str) -> None:
         for key in self._dependents.get(dependency, ()):
             self.mirror.look((TOLD, key))
@@ -127,7 +148,7 @@ class Allocation:
         )
 
     def _plan(self, subject: Subject) -> Iterable[patches.Write]:
-        """Return the API writes that update the queued Service's MetalLB annotations or its Waiting condition."""
+        """Return the API writes that update the queued Service's MetalLB annotations or one of its conditions."""
         kind, key = subject
         namespace, _, name = key.partition("/")
         service = self.followed.get(name, namespace)
@@ -135,6 +156,9 @@ class Allocation:
             return ()
         if kind == TOLD:
             return patches.for_service(service, self._annotations(key, service))
+        if kind == SERVED:
+            wanted = self._confirmed.get(key, service.served)
+            return patches.for_served(service, wanted, iso(self._wall_ms()) or "", self._in_group)
         why: service_annotations.Reason | None = None
         if _is_pending(service):
             spec = self._pools.accepted(service.pool)
@@ -152,6 +176,10 @@ class Allocation:
         if service.balancer in self._classes:
             return service.balancer
         return max(self._classes, key=self._classes.__getitem__, default=None)
+
+
+def _requirements(service: Service | None) -> tuple[object, ...]:
+    return (service.local, service.ports, service.more_ports) if service is not None else ()
 
 
 def _is_pending(service: Service) -> bool:

@@ -7,9 +7,11 @@ the leader continues with the configuration already in etcd.
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
+from math import inf
 from typing import Any, NoReturn
 
 from msgspec.json import Decoder
@@ -32,6 +34,7 @@ from orchestrator.kube.informer import Followed, Key
 from orchestrator.kube.metallb_queue import MetalLBQueue
 from orchestrator.kube.node_lifecycle import ClusterNode, NodeLifecycle
 from orchestrator.kube.occupancy import occupancy
+from orchestrator.kube.pool_services import Cluster, ServiceTracker
 from orchestrator.kube.resources import (
     GROUPS,
     NODES,
@@ -43,7 +46,8 @@ from orchestrator.kube.resources import (
     Object,
     Resource,
 )
-from orchestrator.kube.service import read_service
+from orchestrator.kube.service import Served, Service, read_service
+from orchestrator.kube.service_status import served
 from orchestrator.kube.source import Accepted, fit, state_intent
 from orchestrator.kube.status import RESERVED
 from orchestrator.kube.workqueue import Mirror, Subject
@@ -56,6 +60,8 @@ LOOK_S = 0.25
 GATEWAYS_S = 1.0
 """The interval at which gateway health is evaluated for status updates."""
 RETRY_S = 1.0
+REST_S = 0.05
+"""The minimum interval between two computations of the desired configuration, which tenants can trigger."""
 OLD_PEER_CRD_S = 600.0
 """How long handshake times are left out after an outdated TunnelPeer CRD rejected them."""
 TOO_OLD_S = 60.0
@@ -187,6 +193,7 @@ class Term:
         ]
         self._nodes = Followed(api, NODES, Decoder(ClusterNode).decode, self._clock, self._node_changed)
         self._endpoints = Endpoints(api, self._clock, self._endpoints_changed)
+        self._endpoints_stale, self._tracker = False, ServiceTracker()
         self._lifecycle = NodeLifecycle(self._nodes.get, endpoints=self._ready_endpoints)
         label = controller.settings.vpc_label_prefix
         self._egress = Tenancy(
@@ -260,7 +267,9 @@ class Term:
     def _endpoints_changed(self, key: Key) -> None:
         service = self._services.followed.objects.get(key)
         if service is not None and service.addresses:
-            self._wake.set()
+            self._endpoints_stale = True
+            if service.local:  # its pool may have to move at once
+                self._wake.set()
 
     def _ready_endpoints(self) -> list[Endpoint] | None:
         """Return the ready endpoints of the Services that have an address of a pool, sorted; None while unknown."""
@@ -268,7 +277,9 @@ class Term:
             return None
         prefixes = (span(prefix) for pool in self._cache.pool_specs().values() for prefix in pool.addresses)
         names = {name for prefix in prefixes for _, held in self._services.used.holders(prefix) for name in held}
-        keys = (name.partition("/")[::2] for name in names)
+        services = self._services.followed.objects
+        # A Local Service never uses another node's pods, so its NetworkPolicies may rightly keep gateways out.
+        keys = (key for name in names if (key := name.partition("/")[::2]) in services and not services[key].local)
         return sorted({each for key in keys for each in self._endpoints.of(key) if each.ready})
 
     def _addresses_changed(self, addresses: Iterable[str]) -> None:
@@ -314,8 +325,13 @@ class Term:
         wanted, nodes = (self._objects[POOLS], self._objects[GROUPS]), self._nodes
         stated, before = Intent(), Before()
         while True:
-            await self._wake.wait()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(
+                    None if self._tracker.due_s == inf else self._tracker.due_s - self._clock.now()
+                ):
+                    await self._wake.wait()
             self._wake.clear()
+            self._endpoints_stale = False
             # Poll, because the last informer to sync triggers no callback if its list is empty.
             while not (all(each.known for each in (*wanted, nodes)) and self._egress.known):
                 await self._clock.sleep(LOOK_S)
@@ -326,13 +342,30 @@ class Term:
                 # Validating a thousand pools takes about 100 ms, too long to block the leader's event loop.
                 ttl_ms, egress_objects = self._controller.lease_ttl_ms, self._egress.stated()
                 stated = await asyncio.to_thread(state_intent, *given, ttl_ms, before, egress_objects)
-            intent = fit(stated, self.used(), self._cache.pool_specs())
+            intent = self._with_services(fit(stated, self.used(), self._cache.pool_specs()))
             if self._controller.settings.follow_nodes:
                 intent = self._lifecycle.apply(intent, self._cache.groups())
             if intent != self._intent:
                 self._intent = intent
                 self._controller.leader.offer(intent)
                 self._update_problems()
+            await self._clock.sleep(REST_S)
+
+    def _with_services(self, intent: Intent) -> Intent:
+        """Return the desired configuration with the endpoints and ports of each pool's Services."""
+        gateways = {group.name: set(group.gateways) for group in self._cache.groups().values()}
+        for group in intent.edge_gateways:
+            gateways.setdefault(group.name, set()).update(group.gateways)
+        services, endpoints = self._services.followed, self._endpoints.of if self._endpoints.known else None
+        cluster = Cluster(services.objects, self._services.used, endpoints) if services.synced else None
+        return self._tracker.apply(intent, self._cache.pool_specs(), gateways, cluster, self._clock.now())
+
+    def _served(self, service: Service) -> Served | None:
+        """Return the Served condition that a Service should have, or None if it needs none."""
+        if self._tracker.pools is None:
+            return service.served
+        pool = self._tracker.pools.get(service.key)
+        return served(service, pool, self._tracker.refused[service.key], self._cache) if pool is not None else None
 
     def used(self) -> AddressesInUse | None:
         """The addresses assigned to Services; None until the Services have been listed."""
@@ -395,6 +428,9 @@ class Term:
             if self._clock.now() - evaluated_s >= GATEWAYS_S:
                 evaluated_s = self._clock.now()
                 self._update_gateways()
+                self._services.report(self._served)
+                if self._endpoints_stale:
+                    self._wake.set()
             await self._clock.sleep(LOOK_S)
 
     def _update_gateways(self) -> None:

@@ -86,7 +86,7 @@ KINDS = (
             AGE,
         ),
         (".spec.gatewayRef", ".status.owner"),
-        (REASON, ("EdgeGateway", ".spec.gatewayRef", "string")),
+        (REASON, ("EdgeGateway", ".spec.gatewayRef", "string"), ("Public", ".status.publicAddress", "string")),
         (NAMED,),
     ),
     Kind(

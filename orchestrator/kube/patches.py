@@ -1,6 +1,6 @@
 """Pure functions that compare Kubernetes objects with their desired state and yield the API writes needed."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -19,7 +19,17 @@ from orchestrator.kube.resources import (
     Object,
     Resource,
 )
-from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, TELLER, WAITING, Service
+from orchestrator.kube.service import (
+    ADDRESSES_ANNOTATION,
+    METALLB_ANNOTATION,
+    PUBLIC_ANNOTATION,
+    SERVED,
+    TELLER,
+    WAITING,
+    Served,
+    Service,
+)
+from orchestrator.kube.service_status import REACHED, public_address
 from orchestrator.kube.source import FINALIZER
 from orchestrator.kube.status import (
     HANDSHAKE_TIME,
@@ -41,6 +51,8 @@ KEEPER = "bgplb-finalizer"
 """The finalizer's own field manager, so that applying a spec or status does not remove the finalizer."""
 EXPLAINER = "bgplb-reason"
 """The field manager of a Service's Waiting condition."""
+REPORTER = "bgplb-served"
+"""The field manager of a Service's Served condition and public address."""
 
 
 class Shelf(Protocol):
@@ -122,6 +134,8 @@ def for_pool(name: str, known: Knowledge, present: Present, beside: Beside) -> I
             metallb = condition("Allocatable", False, "EgressPool", "a NetworkGateway uses it for SNAT")
         status = pool_status(known, name, found.metadata.generation, problems, beside.used, metallb)
         status["released"] = list(beside.released)
+        if address := public_address(spec, known.groups().get(spec.gateway_ref) if spec is not None else None):
+            status["publicAddress"] = address
         if beside.announced and not problems:
             degrade(status, "AlsoAnnouncedByMetalLB", f"{few(beside.announced)} must exclude this pool")
         yield from status_of(POOLS, found, status, beside.now, tuple(news_of_pool(found, status)))
@@ -245,6 +259,27 @@ def for_waiting(found: Service, why: tuple[str, str] | None, now: str, type_: st
         waiting = {"type": type_, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now}
         news = (event(found, "Warning", reason, message, SERVICES),) if before is None or before[0] != reason else ()
         yield _to_service(found, {"status": {"conditions": [waiting]}}, EXPLAINER, news)
+
+
+def for_served(found: Service, wanted: Served | None, now: str, in_group: Callable[[str], str]) -> Iterator[Write]:
+    """Yield the API write, if any, that sets or clears a Service's Served condition and public address.
+
+    A new reason or public address adds an Event. `in_group` moves a name to the installation's API group.
+    """
+    before = found.served
+    if wanted == before:
+        return
+    if wanted is None:
+        yield _to_service(found, {}, REPORTER)
+        return
+    reached = wanted.reason == REACHED
+    stated = {"type": in_group(SERVED), "status": str(reached), "reason": wanted.reason, "message": wanted.message}
+    body: Json = {"status": {"conditions": [stated | {"lastTransitionTime": now}]}}
+    if wanted.address:
+        body["metadata"] = {"annotations": {in_group(PUBLIC_ANNOTATION): wanted.address}}
+    changed = (wanted.reason, wanted.address) != ((before.reason, before.address) if before else (REACHED, ""))
+    news = event(found, "Normal" if reached else "Warning", wanted.reason, wanted.message, SERVICES)
+    yield _to_service(found, body, REPORTER, (news,) if changed else ())
 
 
 def _to_service(found: Service, body: Json, manager: str, news: tuple[Json, ...] = ()) -> Write:

@@ -20,6 +20,10 @@ TELLER = "bgplb-pool"
 VERSIONS = {"IPv4": 4, "IPv6": 6}
 WAITING = f"{GROUP}/Waiting"
 """The type of the condition that explains why a Service has no address. It is removed when no reason applies."""
+SERVED = f"{GROUP}/Served"
+"""The type of the condition that says whether clients reach a Local or port-sharing Service."""
+PUBLIC_ANNOTATION = f"{GROUP}/public-address"
+"""Where clients reach a port-sharing Service. `status.loadBalancer` belongs to MetalLB."""
 
 LONGEST_NAME = 64
 """Pool names are cut to this length, one above the maximum, so that a truncated name never matches a real pool."""
@@ -30,6 +34,16 @@ LONGEST_BALANCER = 320
 LONGEST_SENTENCE = 1000
 MOST_GIVEN = 8
 """The maximum number of assigned addresses read per Service. MetalLB assigns one per family."""
+MOST_PORTS = 64
+"""The maximum number of ports read per Service."""
+
+
+class Served(msgspec.Struct, frozen=True):
+    """The reason and message of a Service's Served condition, and its public address if it has one."""
+
+    reason: str
+    message: str
+    address: str = ""
 
 
 class Service(msgspec.Struct, frozen=True):
@@ -56,10 +70,23 @@ class Service(msgspec.Struct, frozen=True):
     """`asked` comes from `spec.loadBalancerIP` or MetalLB's older annotation, to which bgplb's own must give way."""
     allocated: bool = False
     """MetalLB has recorded an allocation on it."""
+    created: str = ""
+    local: bool = False
+    """Its `externalTrafficPolicy` is Local."""
+    ports: tuple[tuple[str, int], ...] = ()
+    """Its first ports, as (protocol in lower case, number)."""
+    more_ports: bool = False
+    served: Served | None = None
+
+    @property
+    def key(self) -> str:
+        """NAMESPACE/NAME"""
+        return f"{self.metadata.namespace}/{self.metadata.name}"
 
 
 class _Annotations(msgspec.Struct, frozen=True):
     pool: str = msgspec.field(name=POOL_ANNOTATION, default="")
+    public: str = msgspec.field(name=PUBLIC_ANNOTATION, default="")
     metallb_pool: str | None = msgspec.field(name=METALLB_ANNOTATION, default=None)
     addresses: str = msgspec.field(name=ADDRESSES_ANNOTATION, default="")
     legacy_addresses: str = msgspec.field(name="metallb.universe.tf/loadBalancerIPs", default="")
@@ -90,10 +117,17 @@ class _Status(msgspec.Struct, rename="camel", frozen=True):
     conditions: list[_Condition] = []
 
 
+class _Port(msgspec.Struct, frozen=True, gc=False):
+    protocol: str = "TCP"
+    port: int = 0
+
+
 class _Spec(msgspec.Struct, rename="camel", frozen=True):
     load_balancer_class: str = ""
     load_balancer_ip: str = msgspec.field(name="loadBalancerIP", default="")
     ip_families: list[str] = []
+    external_traffic_policy: str = ""
+    ports: list[_Port] = []
 
 
 class _RawService(msgspec.Struct, frozen=True):
@@ -111,6 +145,7 @@ def _decoder(group: str) -> Callable[[bytes | msgspec.Raw], _RawService]:
 
     class Annotations(_Annotations, frozen=True):
         pool: str = msgspec.field(name=f"{group}/eip-pool", default="")
+        public: str = msgspec.field(name=f"{group}/public-address", default="")
 
     class Metadata(_Metadata, frozen=True):
         annotations: Annotations = Annotations()
@@ -132,6 +167,8 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
     requested = (other if overrides_pin else annotations.addresses)[:LONGEST_ADDRESSES].split(",", 2)[:2]
     waiting_type = WAITING.replace(GROUP, group)
     waiting = next((each for each in raw.status.conditions if each.type == waiting_type), None)
+    served_type, public = SERVED.replace(GROUP, group), annotations.public[:LONGEST_SENTENCE]
+    served = next((each for each in raw.status.conditions if each.type == served_type), None)
     return Service(
         metadata=Head(head.name, head.namespace, head.uid, head.resource_version),
         pool=annotations.pool[:LONGEST_NAME],
@@ -144,6 +181,11 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         waits=(waiting.reason, waiting.message[:LONGEST_SENTENCE]) if waiting is not None else None,
         overrides_pin=overrides_pin,
         allocated=bool(annotations.allocated_from and assigned),
+        created=head.creation_timestamp,
+        local=spec.external_traffic_policy == "Local",
+        ports=tuple(dict.fromkeys((each.protocol.lower(), each.port) for each in spec.ports[:MOST_PORTS])),
+        more_ports=len(spec.ports) > MOST_PORTS,
+        served=Served(served.reason, served.message[:LONGEST_SENTENCE], public) if served is not None else None,
     )
 
 

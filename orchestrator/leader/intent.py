@@ -154,7 +154,8 @@ class IntentKeeper:
         A holder is being deleted, is missing from the folder, or is waiting itself. Without the wait, the edges would
         get one prefix for two pools, and the higher epoch would take it from a pool that is serving traffic.
         """
-        intended = {pool.name: pool for pool in self._intent.pools} if self._intent else {}
+        intent = self._intent or Intent()
+        intended = {pool.name: pool for pool in intent.pools if (POOL_KIND, pool.name) not in intent.refused}
         living = {name: spec for name, spec in known.pool_specs().items() if name in known.pools}
         keeping = {
             name: spec

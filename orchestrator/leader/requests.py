@@ -7,6 +7,7 @@ from fsm.choice import answering, candidates, moves_itself
 from fsm.effects import Write
 from fsm.events import Event, PoolEvent
 from fsm.listing import few
+from fsm.local_traffic import gained, gains, names, unserved
 from fsm.places import DesiredPlace, MachineId, SpecPlace
 from fsm.policy.table import PolicyEvent, PolicyState, Trigger
 from fsm.pool_view import PoolView
@@ -87,9 +88,16 @@ def _move(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     if not ready:
         return refuse(f"no other gateway is ready to take pool {record.name}; see 'bgplb status'")
     target = request.target or ready[0]
+    owner, missing = view.gateways.get(record.owner or ""), unserved(view.spec, target)
+    if owner is not None and owner.ready and gains(view.spec, target, owner.name):
+        lacks = f"{target} has no ready endpoint of {gained(view.spec, target, owner.name)}"
+        return refuse(f"{lacks} (externalTrafficPolicy: Local); run a pod there, or drain {owner.name} first")
+    warning = (
+        f"; warning: {target} has no ready endpoint of {names(missing)}, so clients get nothing" if missing else ""
+    )
     name, makeshift = PoolEvent.CANDIDATE_READY if awaited else PoolEvent.MOVE_WANTED, not view.gateways[target].usable
     event = Event(name, _cause(request), target=target, makeshift=makeshift)
-    return Decision(True, f"pool {record.name} moves from {record.owner} to {target}", event)
+    return Decision(True, f"pool {record.name} moves from {record.owner} to {target}{warning}", event)
 
 
 def _hold(request: Request, record: PoolRecord) -> Decision:

@@ -7,15 +7,17 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from fsm.availability import UNSERVED_CONDITIONS, for_pool, path_conditions
+from fsm.availability import UNSERVED_CONDITIONS, for_pool, kubernetes_conditions, path_conditions
 from fsm.features import Needs, gateways_for, needs_of, restricted
+from fsm.local_traffic import ENDPOINTS_MISSING
 from fsm.records import EdgeGatewaySpec, PoolRecord
 from fsm.service import SERVICE_DEGRADED, service_conditions
+from fsm.shared_ports import SERVICE_REFUSED
 from fsm.types import Heartbeat, Probe
 from fsm.witness import GatewayView, World, view_gateway
 from orchestrator.store.cache import Knowledge
 
-_DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED}
+_DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, ENDPOINTS_MISSING, SERVICE_REFUSED}
 
 
 class Availability:
@@ -45,6 +47,7 @@ class Availability:
         conditions = [
             *path_conditions(spec, owner, edges, self._known.said_by_edges(record.id, edges)),
             *service_conditions(record.owner, gateways, reports),
+            *kubernetes_conditions(spec, owner),
             *(each for each in record.conditions if each.type not in _DERIVED),
         ]
         return {

@@ -161,14 +161,12 @@ def test_metallb_is_told_the_pool_and_its_changes(guarded: ControlPlane) -> None
         guarded.kubectl("delete", "eip", "adm-second")
 
 
-def test_what_is_only_unwise_is_a_warning(guarded: ControlPlane) -> None:
+def test_a_local_service_without_a_class_draws_no_warning(guarded: ControlPlane) -> None:
     made = service("adm-web", "adm-pool", externalTrafficPolicy="Local")
     del made["spec"]["loadBalancerClass"]
     done = guarded.run("create", "--dry-run=server", "-f", "-", given=json.dumps(made))
     assert done.returncode == 0, done.stderr
-    assert "Warning: " in done.stderr
-    assert "spec.externalTrafficPolicy: should be Cluster" in done.stderr
-    assert "loadBalancerClass" not in done.stderr, "a default MetalLB has no class"
+    assert "Warning: " not in done.stderr
 
 
 OTHERS = {"matchExpressions": [{"key": "app.kubernetes.io/managed-by", "operator": "NotIn", "values": ["bgplb"]}]}

@@ -4,7 +4,8 @@ A file is a sequence of blocks: one or more commands, a line of four dashes, the
 Commands: `world`, `gateway NAME FAULT`, `edge NAME FAULT [GATEWAY]`, `think`, `obey [AGENT ...]`, `act [EDGE ...]`
 (edges do what their plans say), `run SECONDS`, `tick SECONDS`, `hold REASON`, `release`, `addresses PREFIX ...`,
 `another-had PREFIX` (a pool that is gone, under the newest number),
-`delete`, `move TARGET REASON`, `leader NAME`, `status`.
+`delete`, `move TARGET REASON`, `leader NAME`, `status`,
+`endpoints SERVICE [GATEWAY[:starting|:terminating] ...]` (of a Local Service), `mixed` (other Services too), `manual`.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ from fsm.effects import Write
 from fsm.events import Event, PoolEvent
 from fsm.places import CounterPlace, HistoryPlace, MachinePlace
 from fsm.records import EdgePool, NodePool, PoolRecord
+from fsm.records.services import LocalService, PoolServices
 from tests.fsm.world import POOL, ModelWorld
 
 SEPARATOR = "----"
@@ -72,6 +74,9 @@ class Conversation:
             "release": self._release,
             "addresses": self._addresses,
             "another-had": self._another_had,
+            "endpoints": self._endpoints,
+            "mixed": self._mixed,
+            "manual": self._manual,
             "delete": self._delete,
             "move": self._move,
             "leader": self._leader,
@@ -158,6 +163,24 @@ class Conversation:
 
     def _addresses(self, words: list[str]) -> list[str]:
         self._world.spec = replace(self._world.spec, addresses=tuple(words))
+        return []
+
+    def _endpoints(self, words: list[str]) -> list[str]:
+        name, spec = words[0], self._world.spec
+        states = dict(word.partition(":")[::2] for word in words[1:])
+        gateways = (tuple(g for g in states if states[g] == state) for state in ("", "starting", "terminating"))
+        services = spec.services or PoolServices()
+        local = {each.name: each for each in services.local} | {name: LocalService(name, "192.0.2.1", *gateways)}
+        self._world.spec = replace(spec, services=replace(services, local=tuple(local.values())))
+        return []
+
+    def _mixed(self, _: list[str]) -> list[str]:
+        spec = self._world.spec
+        self._world.spec = replace(spec, services=replace(spec.services or PoolServices(), mixed=True))
+        return []
+
+    def _manual(self, _: list[str]) -> list[str]:
+        self._world.spec = replace(self._world.spec, manual=True)
         return []
 
     def _another_had(self, words: list[str]) -> list[str]:

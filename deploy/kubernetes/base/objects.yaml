@@ -873,6 +873,44 @@ spec:
                   - fieldPath: .to
                     message: of the same IP version as address
                     rule: '!has(self.address) || !has(self.to) || self.address.contains('':'') == self.to.contains('':'')'
+              sharedPorts:
+                description: 'Ports of the edges'' own addresses that the pool''s Kubernetes Services may claim. A Service
+                  gets those of its ports that are listed and free. Allowed: a list of up to 64 mappings with protocol and
+                  port.'
+                type: array
+                maxItems: 64
+                items:
+                  description: Ports of the edges' own addresses that Services may claim.
+                  type: object
+                  properties:
+                    protocol:
+                      description: 'Transport protocol. Allowed: TCP or UDP.'
+                      type: string
+                      maxLength: 253
+                      x-kubernetes-validations:
+                      - rule: self in ['TCP', 'UDP']
+                        message: TCP or UDP
+                    port:
+                      description: 'The port, or the first of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                    endPort:
+                      description: 'The last port of a range. Allowed: 1 to 65535.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 65535
+                        message: 1 to 65535
+                  required:
+                  - protocol
+                  - port
+                  x-kubernetes-validations:
+                  - fieldPath: .endPort
+                    message: at least port
+                    rule: '!has(self.endPort) || self.endPort >= self.port'
               forwards:
                 description: 'Ports of the pool that the gateways send to a service. Each is checked like a healthCheck. Allowed:
                   a list of up to 64 mappings with address, protocol and port.'
@@ -1241,6 +1279,11 @@ spec:
                 description: 'MetalLB''s IPAddressPool with the same prefixes. Allowed: NAMESPACE/NAME.'
                 type: string
                 maxLength: 317
+              publicAddress:
+                description: 'With `sharedPorts`: where clients reach the pool''s Services. Allowed: the edges'' endpoints,
+                  separated by commas.'
+                type: string
+                maxLength: 1000
               released:
                 description: 'Deleted Services that get their addresses back when they are created again. Allowed: a list.'
                 type: array
@@ -1344,6 +1387,10 @@ spec:
     - name: EdgeGateway
       type: string
       jsonPath: .spec.gatewayRef
+      priority: 1
+    - name: Public
+      type: string
+      jsonPath: .status.publicAddress
       priority: 1
     selectableFields:
     - jsonPath: .spec.gatewayRef
@@ -2674,25 +2721,6 @@ spec:
       message: "metallb.io/address-pool: must not name a pool of reserved addresses; to get a reserved address, name its EIPPool in networking.example.net/eip-pool"
       reason: Forbidden
 ---
-# Source: bgplb/templates/admission/services.yaml
-# Warnings only: kubectl prints them, and the Service is admitted.
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: bgplb-service-advice
-  labels: {app.kubernetes.io/part-of: bgplb}
-spec:
-  failurePolicy: Ignore
-  matchConstraints:
-    resourceRules:
-      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [services]}
-  matchConditions:
-    - name: names-a-pool
-      expression: "object.spec.?type.orValue('') == 'LoadBalancer' && 'networking.example.net/eip-pool' in object.metadata.?annotations.orValue({})"
-  validations:
-    - expression: "object.spec.?externalTrafficPolicy.orValue('Cluster') != 'Local'"
-      message: "spec.externalTrafficPolicy: should be Cluster; with Local only pods on the gateway that carries the pool are reached"
----
 # Source: bgplb/templates/admission/tenants.yaml
 # A policy may refer only to a VPC that its namespace owns through a label. The leader checks this too.
 apiVersion: admissionregistration.k8s.io/v1
@@ -2764,16 +2792,6 @@ metadata:
 spec:
   policyName: bgplb-reserved
   validationActions: [Deny]
----
-# Source: bgplb/templates/admission/services.yaml
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: bgplb-service-advice
-  labels: {app.kubernetes.io/part-of: bgplb}
-spec:
-  policyName: bgplb-service-advice
-  validationActions: [Warn]
 
 ---
 # Source: bgplb/templates/admission/tenants.yaml

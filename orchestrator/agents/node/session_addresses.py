@@ -162,7 +162,8 @@ class SessionAddresses(Duty):
             return Wanted()
         exempt = tuple(sorted(self._audit.exempt))
         self._audit.mask = self._gateway.state.mask or self._config.marks.mask
-        nft = SessionRules(self._device, self._translations(), self._audit.mask, self._own, exempt).ruleset()
+        direct = self._audit.direct = tuple(sorted({a for pool in self._pools.values() for a in pool.spec.direct}))
+        nft = SessionRules(self._device, self._translations(), self._audit.mask, self._own, exempt, direct).ruleset()
         checked = [pool.spec.health_check.address for pool in self._pools.values() if pool.spec.health_check]
         return Wanted(KernelState(nft=with_checks(nft, ProbeNamespace().host_device, checked), sysctls=SYSCTLS))
 

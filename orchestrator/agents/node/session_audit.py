@@ -49,6 +49,8 @@ class SessionAudit:
         self._netlink, self._clock, self.mask, self._namespace = netlink, clock, mask, namespace
         self.exempt: dict[_Path, int] = {}
         """Backends that answer this gateway's own address but not the session address, with the port tested."""
+        self.direct: tuple[str, ...] = ()
+        """Pool addresses that are meant to get no source NAT."""
         self._tested_s: dict[_Path, float] = {}
         self._addresses: set[str] = set()
         self._surveyed: Mapping[str, float] = {}
@@ -158,7 +160,7 @@ class SessionAudit:
             for target, backend in {(flow.target, flow.answering) for flow in live}:
                 if ip_address(target) in network and (pool.address, _text(backend)) not in self.exempt:
                     found.add(_text(target))
-        return found
+        return found.difference(self.direct)
 
     async def _unrouted(self, paths: Collection[_Path]) -> set[_Path]:
         """Return the (SNAT address, backend) pairs whose backend has no specific route in the main table."""

@@ -2,6 +2,7 @@
 
 import socket
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 
@@ -34,7 +35,8 @@ async def test_only_flows_from_an_edge_use_the_address_and_only_while_it_is_held
     site = f"iifname edge0 ct mark set {MARK}; {family} daddr {service} dnat to {backend};"
     table = f"table {family} site {{ chain c {{ type nat hook prerouting priority -100; {site} }}; }}"
     inside(gateway, "nft", table).check_returncode()
-    await Nft(gateway).apply(SessionRules("lan0", (Kept(f"{at(9, 0)}/{bits}", session),), MARK, (at(2, 1),)).ruleset())
+    rules = SessionRules("lan0", (Kept(f"{at(9, 0)}/{bits}", session),), MARK, (at(2, 1),), direct=(at(9, 2),))
+    await Nft(gateway).apply(rules.ruleset())
 
     with ExitStack() as stack:
 
@@ -59,3 +61,5 @@ async def test_only_flows_from_an_edge_use_the_address_and_only_while_it_is_held
         ip("-n", gateway, "address", "add", session, "dev", "lan0", "nodad")
         await eventually(lambda: "local" in ip("-n", gateway, "route", "get", session), "the local route")
         assert (source_of("edge0"), source_of("lan0")) == (session, at(2, 2))
+        await Nft(gateway).apply(replace(rules, direct=(service,)).ruleset())
+        assert source_of("edge0") == at(1, 2), "a Local Service sees the client"

@@ -93,30 +93,3 @@ metadata:
 spec:
   policyName: bgplb-reserved
   validationActions: [Deny]
----
-# Warnings only: kubectl prints them, and the Service is admitted.
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: bgplb-service-advice
-  labels: {app.kubernetes.io/part-of: bgplb}
-spec:
-  failurePolicy: Ignore
-  matchConstraints:
-    resourceRules:
-      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [services]}
-  matchConditions:
-    - name: names-a-pool
-      expression: "object.spec.?type.orValue('') == 'LoadBalancer' && 'networking.example.net/eip-pool' in object.metadata.?annotations.orValue({})"
-  validations:
-    - expression: "object.spec.?externalTrafficPolicy.orValue('Cluster') != 'Local'"
-      message: "spec.externalTrafficPolicy: should be Cluster; with Local only pods on the gateway that carries the pool are reached"
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: bgplb-service-advice
-  labels: {app.kubernetes.io/part-of: bgplb}
-spec:
-  policyName: bgplb-service-advice
-  validationActions: [Warn]

@@ -1,0 +1,74 @@
+"""Computes the Served condition and the public address of Local and port-sharing Services. No I/O."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+
+from fsm.availability import outage
+from fsm.listing import few
+from fsm.local_traffic import NO_ENDPOINTS, NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unserved
+from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.shared_ports import claim_faults
+from fsm.types import PoolState
+from orchestrator.kube.service import LONGEST_SENTENCE, Served, Service
+from orchestrator.kube.service_annotations import Reason
+from orchestrator.store.cache import Knowledge
+
+REACHED = "Served"
+"""The reason of a condition that is true."""
+_DECLINED = {"in-use": "PortInUse", "uplink": "NoPublicAddress"}
+
+
+def public_address(pool: PoolSpec | None, group: EdgeGatewaySpec | None) -> str:
+    """Return the edges' endpoints, separated by commas, if the pool shares ports of their addresses; otherwise ""."""
+    shares = pool is not None and bool(pool.shared_ports)
+    return ",".join(edge.endpoint for edge in group.edges)[:LONGEST_SENTENCE] if shares and group is not None else ""
+
+
+def served(service: Service, pool: str, refused: Sequence[Reason], known: Knowledge) -> Served | None:
+    """Return whether clients reach a Service of `pool`, or None if unknown. `refused` is what it was denied."""
+    spec, record = known.pool_specs().get(pool), known.pools.get(pool)
+    group = known.groups().get(spec.gateway_ref) if spec is not None else None
+    if spec is None or group is None or record is None:
+        return None
+    key = service.key
+    reports = ((edge.name, known.reports.get(("edge", edge.name))) for edge in group.edges)
+    faults = [(edge, fault) for edge, report in reports if report is not None for fault in report.faults]
+    declined = [(claim, edge, fault) for claim, edge, fault in claim_faults(spec, faults) if claim.service == key]
+    claims = {claim for claim in spec.services.claims if claim.service == key} if spec.services is not None else set()
+    ports = {claim.mapping.label for claim in claims - {claim for claim, _, _ in declined}}
+    address = public_address(spec, group) if ports else ""
+    reasons = [
+        *refused,
+        *((_DECLINED.get(fault.kind, "PortInUse"), f"on {edge}, {fault.detail}") for _, edge, fault in declined),
+        *_without_endpoint(key, spec, record),
+        *_pool_down(record),
+    ]
+    if reasons:
+        message = "; ".join(dict.fromkeys(message for _, message in reasons))
+        return Served(reasons[0][0], message[:LONGEST_SENTENCE], address)
+    if service.local and not any(each.name == key for each in local_services(spec)):
+        return Served("EndpointsUnknown", "bgplb cannot read its EndpointSlices; see 'bgplb status'", address)
+    text = f"clients connect to {address} on {few(ports)}" if ports else "the gateway of its pool has an endpoint"
+    return Served(REACHED, text[:LONGEST_SENTENCE], address) if ports or service.local else None
+
+
+def _without_endpoint(key: str, spec: PoolSpec, record: PoolRecord) -> Iterator[Reason]:
+    for each in unserved(spec, record.owner) if record.owner else ():
+        if each.name != key:
+            continue
+        start = f"externalTrafficPolicy is Local, and {each.address} has"
+        if not each.gateways:
+            yield ON_NO_GATEWAY, f"{start} no ready endpoint on any gateway; run a pod on a gateway node"
+            continue
+        why = "no ready gateway serves more of its Services"
+        if record.state == PoolState.HELD or spec.manual:
+            why = "it is held" if record.state == PoolState.HELD else "its failover is Manual"
+        stays = f"EIPPool {spec.name} stays on {record.owner} because {why}"
+        yield NOT_ON_OWNER, f"{start} endpoints only on {few(each.gateways)}; {stays}"
+
+
+def _pool_down(record: PoolRecord) -> Iterable[Reason]:
+    if record.owner is None or record.state == PoolState.STRANDED:
+        return [("PoolDown", f"no gateway carries EIPPool {record.name}")]
+    why = outage(replace(record, conditions=tuple(each for each in record.conditions if each.type != NO_ENDPOINTS)))
+    return [("PoolDown", f"EIPPool {record.name}: {why}")] if why else []

@@ -1,0 +1,143 @@
+"""What the controller derives from Services and EndpointSlices: local endpoints and shared ports."""
+
+import json
+from dataclasses import replace
+from math import inf
+
+import pytest
+
+from fsm.records import PoolSpec
+from fsm.records.forwarding import PortMapping
+from fsm.records.services import LocalService, PortRange
+from orchestrator.intent.loader import Intent
+from orchestrator.kube.endpoints import Endpoint, read_slice
+from orchestrator.kube.in_use import AddressesInUse
+from orchestrator.kube.pool_services import MOST_LOCAL, STARTING_S, Cluster, ServiceTracker
+from orchestrator.kube.port_claims import MOST_CLAIMS
+from orchestrator.kube.service import MOST_PORTS, read_service
+
+WEB = PoolSpec("web", "", ("10.79.0.0/22", "fd79::/112"), "group")
+SHARED = replace(WEB, shared_ports=(PortRange("tcp", 80, 80), PortRange("tcp", 1000, 2000), PortRange("udp", 53, 53)))
+
+
+def service(name, addresses, *ports, age=0, local=False):
+    spec = {"ports": [{"port": int(port.split("/")[0]), "protocol": port.split("/")[1]} for port in ports]}
+    found = {
+        "metadata": {"name": name, "namespace": "ns", "creationTimestamp": f"2030-03-17T10:00:{59 - age}Z"},
+        "spec": spec | {"externalTrafficPolicy": "Local" if local else "Cluster"},
+        "status": {"loadBalancer": {"ingress": [{"ip": address} for address in addresses.split()]}},
+    }
+    return read_service(json.dumps(found).encode())
+
+
+class Leader:
+    """A tracker, and the specs that etcd would have after each of its results."""
+
+    def __init__(self, *pools):
+        self.intent, self.stored, self.tracker = Intent(pools), {}, ServiceTracker()
+
+    def sees(self, *services, endpoints=(), now_s=0.0):
+        used = AddressesInUse()
+        for each in services:
+            used.change(each.key, frozenset(), each.addresses)
+        cached = {("ns", each.metadata.name): each for each in services}
+        return self.apply(Cluster(cached, used, None if endpoints is None else lambda _: endpoints), now_s)
+
+    def apply(self, cluster, now_s=0.0):
+        intent = self.tracker.apply(self.intent, self.stored, {"group": ("gw-a", "gw-b")}, cluster, now_s)
+        self.stored |= {pool.name: pool for pool in intent.pools}
+        return self.stored["web"]
+
+    def reasons(self):
+        return {key: [reason for reason, _ in found] for key, found in self.tracker.refused.items() if found}
+
+
+def mapped(pool):
+    return [f"{each.label} {each.to}" for each in pool.port_mappings]
+
+
+SHOP = service("shop", "10.79.0.1", local=True)
+
+
+@pytest.mark.parametrize(
+    ("conditions", "ready"),
+    [
+        ({}, True),
+        ({"ready": False, "serving": True, "terminating": True}, False),
+        ({"ready": False, "serving": False, "terminating": True}, None),
+        ({"ready": False}, None),
+    ],
+)
+def test_a_slice_keeps_the_endpoints_that_kube_proxy_uses(conditions, ready):
+    def packed(*endpoints):
+        return read_slice(json.dumps({"addressType": "IPv4", "endpoints": endpoints}).encode()).packed
+
+    pod = {"addresses": ["10.244.0.5"]}
+    kinds = {packed(): None, packed(pod): True}
+    assert kinds.get(packed(pod | {"conditions": conditions}), False) is ready
+
+
+def test_an_endpoint_is_starting_until_kube_proxy_has_had_time_and_only_once():
+    leader, pods = Leader(WEB), [Endpoint("10.244.0.5", "gw-a", False), Endpoint("10.244.1.5", "gw-b")]
+    pods.append(Endpoint("10.244.2.5", "worker"))
+    (found,) = leader.sees(SHOP, endpoints=pods).services.local
+    assert found == LocalService("ns/shop", "10.79.0.1", (), ("gw-b",), ("gw-a",))
+    (found,) = leader.sees(SHOP, endpoints=pods, now_s=leader.tracker.due_s).services.local
+    assert (found.ready, found.starting, leader.tracker.due_s) == (("gw-b",), (), inf)
+    leader.tracker = ServiceTracker()
+    assert leader.sees(SHOP, endpoints=pods).services.local == (found,), "a new leader does not start over"
+
+
+def test_each_ip_version_needs_its_own_endpoint():
+    leader, both = Leader(WEB), service("shop", "10.79.0.1 fd79::1", local=True)
+    pool = leader.sees(both, service("plain", "10.79.0.2"), endpoints=[Endpoint("10.244.0.5", "gw-a")])
+    assert {each.address: each.gateways for each in pool.services.local} == {"10.79.0.1": ("gw-a",), "fd79::1": ()}
+    assert pool.services.mixed and not leader.sees(both).services.mixed
+
+
+def test_other_services_leave_the_spec_alone():
+    assert Leader(WEB).sees(service("plain", "10.79.0.2", "80/TCP"), service("far", "192.0.2.1", local=True)) == WEB
+
+
+def test_what_is_unknown_stays_as_it_is_stored():
+    leader, shop = Leader(SHARED), service("shop", "10.79.0.1", "80/TCP", local=True)
+    before = leader.sees(shop, endpoints=[Endpoint("10.244.0.5", "gw-a")], now_s=STARTING_S)
+    leader.tracker = ServiceTracker()
+    assert before.port_mappings and leader.apply(None) == before == leader.sees(shop, endpoints=None)
+    assert leader.sees(endpoints=None) == SHARED, "a deleted Service is forgotten all the same"
+
+
+def test_a_pool_with_a_rejected_edit_still_gets_its_services():
+    leader = Leader(SHARED)
+    leader.sees(service("old", "10.79.0.1", "80/TCP"))
+    leader.intent = Intent(refused={("EIPPool", "web"): ()})
+    assert mapped(leader.sees(service("new", "10.79.0.2", "53/UDP"))) == ["53/udp 10.79.0.2"]
+
+
+def test_a_port_stays_with_its_holder_even_against_an_older_service_of_another_pool():
+    leader = Leader(SHARED, replace(SHARED, name="second", addresses=("10.79.8.0/24",)))
+    first, older = service("first", "10.79.0.1", "80/TCP"), service("older", "10.79.8.1", "80/TCP", "53/UDP", age=9)
+    leader.sees(first)
+    leader.tracker = ServiceTracker()
+    assert mapped(leader.sees(first, older)) == ["80/tcp 10.79.0.1"]
+    assert (mapped(leader.stored["second"]), leader.reasons()) == (["53/udp 10.79.8.1"], {"ns/older": ["PortTaken"]})
+    assert mapped(leader.sees(service("a-young-one", "10.79.0.3", "80/TCP"), older)) == []
+    assert "80/tcp 10.79.8.1" in mapped(leader.stored["second"])
+
+
+def test_the_administrator_decides_which_ports_are_available():
+    leader = Leader(replace(SHARED, port_mappings=(PortMapping("", "tcp", 1000, 1010, "10.79.0.9"),)))
+    pool = leader.sees(service("shop", "10.79.0.1 fd79::1", "22/TCP", "80/SCTP", "1005/TCP", "80/TCP"))
+    assert mapped(pool) == ["1000-1010/tcp 10.79.0.9", "80/tcp 10.79.0.1", "80/tcp fd79::1"]
+    assert leader.reasons() == {"ns/shop": ["PortNotAllowed", "PortNotAllowed", "PortTaken"]}
+    assert pool.stated() == leader.intent.pools[0]
+
+
+def test_tenants_cannot_make_a_spec_grow_without_bounds():
+    leader = Leader(SHARED)
+    wide = [service(f"w{n}", f"10.79.3.{n}", *(f"{1000 + 100 * n + p}/TCP" for p in range(100))) for n in range(6)]
+    many = [service(f"s{n}", f"10.79.{n // 200}.{n % 200}", local=True) for n in range(MOST_LOCAL + 1)]
+    pool = leader.sees(*wide, *many)
+    assert (len(pool.port_mappings), len(pool.services.local)) == (MOST_CLAIMS, MOST_LOCAL)
+    assert sum(claim.service == "ns/w0" for claim in pool.services.claims) == MOST_PORTS
+    assert {reason for found in leader.reasons().values() for reason in found} == {"TooManyPorts", "TooManyServices"}

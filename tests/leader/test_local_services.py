@@ -1,0 +1,77 @@
+"""Pools with Local Services, as the leader stores them and as status and operators' requests treat them."""
+
+from dataclasses import replace
+
+from fsm.local_traffic import LONGEST_BACKOFF_MS
+from fsm.records import NodePool
+from fsm.records.services import LocalService, PoolServices
+from orchestrator.intent.loader import Intent
+from tests.leader.model import KEYS, MAIL, WEB, group, other, settled
+from tests.leader.test_pool_health import conditions, said
+
+
+def with_shop(*gateways, mixed=False, pool=WEB):
+    return pool.serving(PoolServices((LocalService("shops/shop", "192.0.2.10", gateways),), mixed))
+
+
+async def test_a_service_without_an_endpoint_is_named_and_affects_nothing_else():
+    world, leader = await settled(group(), with_shop("gw-b"), MAIL)
+    assert said(world)[0] == "OK", "a standby without an endpoint is healthy"
+    for mixed, word in ((True, "DEGRADED"), (False, "OUTAGE")):
+        leader.offer(group(), with_shop(mixed=mixed), MAIL)
+        await world.round(leader, ticks=4)
+        found, text = said(world)
+        assert found == word and text.count("no gateway has a ready endpoint of shops/shop") == 1
+        assert (world.state(), conditions(world, "mail")) == (("ActiveHealthy", "gw-b"), set())
+
+
+async def test_an_operator_cannot_move_a_pool_away_from_its_endpoints_by_accident():
+    world, leader = await settled(group(), with_shop("gw-b"))
+    request = world.ask("move", "web", "gw-a")
+    await world.round(leader, ticks=2)
+    assert not world.answer(request).accepted
+    assert world.answer(request).answer.startswith("gw-a has no ready endpoint of shops/shop")
+    world.ask("gateway-drain", "gw-b")
+    await world.round(leader, ticks=4)
+    assert "gw-b is drained, but keeps the pool until a ready gateway has an endpoint of shops/shop" in said(world)[1]
+    request = world.ask("move", "web", "gw-a")
+    await world.round(leader, ticks=4)
+    assert "warning: gw-a has no ready endpoint of shops/shop" in world.answer(request).answer
+    assert (world.state(), said(world)[0]) == (("ActiveHealthy", "gw-a"), "OUTAGE")
+
+
+async def test_frequent_deployments_never_build_up_a_long_backoff():
+    world, leader = await settled(group(), with_shop("gw-a"))
+    for _ in range(8):
+        target = other(world.machine().owner)
+        leader.offer(group(), with_shop(target))
+        await world.round(leader)
+        assert world.state() == ("ActiveHealthy", target), "at once"
+        await world.round(leader, ticks=6, step_s=0.9)
+    assert world.machine().backoff_ms == LONGEST_BACKOFF_MS
+
+
+async def test_the_backoff_of_other_moves_does_not_delay_following_endpoints():
+    world, leader = await settled()
+    for _ in range(8):
+        world.ask("move", "web", other(world.machine().owner))
+        await world.round(leader)
+    target = other(world.machine().owner)
+    assert world.machine().backoff_ms > 10_000
+    leader.offer(group(), with_shop(target))
+    await world.round(leader)
+    assert world.state() == ("ActiveHealthy", target)
+
+
+async def test_gateways_learn_which_addresses_the_session_address_must_not_hide():
+    world, _ = await settled(group(), with_shop("gw-a", pool=replace(WEB, session_addresses=("10.10.0.200",))))
+    for gateway in ("gw-a", "gw-b"):
+        assert world.read(KEYS.desired("node", gateway, "pool", "web"), NodePool).direct == ("192.0.2.10",)
+
+
+async def test_a_pool_with_a_rejected_edit_follows_endpoints_and_keeps_its_prefixes():
+    world, leader = await settled(group(), with_shop("gw-a"), MAIL)
+    pools = with_shop("gw-b"), replace(MAIL, addresses=WEB.addresses)
+    leader.loop.intent.offer(Intent(pools, (group(),), refused={("EIPPool", "web"): ()}))
+    await world.round(leader, ticks=4)
+    assert (world.state(), world.machine("mail").addresses) == (("ActiveHealthy", "gw-b"), MAIL.addresses)
