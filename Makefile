@@ -25,9 +25,9 @@ demo: setup ## fail a pool over across an emulated WAN and count lost packets (r
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab demo --network wan --json $(BUILD)/demo.json --picture $(BUILD)/demo.svg
 
-demo-kubernetes: setup ## failover demo with Kubernetes: a Service gets an address and keeps it (root; about two minutes)
+demo-kubernetes: setup ## failover demo on real Kubernetes nodes, from the chart and the image (root; about three minutes)
 	@mkdir -p $(BUILD)
-	$(BIN)/bgplb lab demo --kubernetes --json $(BUILD)/demo-kubernetes.json --picture $(BUILD)/demo-kubernetes.svg
+	$(BIN)/bgplb lab demo --pods --json $(BUILD)/demo-kubernetes.json --picture $(BUILD)/demo-kubernetes.svg
 
 demo-egress: setup ## SRv6 egress demo: tenant connections survive a gateway failure (root; six minutes, twelve at first)
 	@mkdir -p $(BUILD)
@@ -44,9 +44,10 @@ test: setup ## lint, unit, contract and API-server tests, 50 simulation seeds, a
 	@$(PYTHON) deploy/setup/pinned.py --no-build
 	$(BESIDE) every
 
-test-system: setup ## the rest: daemons, labs, packages, MetalLB, egress, kernel WireGuard; builds a kernel and Go programs once
+test-system: setup ## the rest: daemons, labs, packages, real nodes, egress, kernel WireGuard; builds a kernel and Go programs once
 	@$(PYTHON) deploy/setup/setup.py --browser --firewalls || [ "$$CI" != true ] # outside CI, their tests are skipped by name
 	@$(PYTHON) deploy/setup/pinned.py
+	$(BIN)/python deploy/image/build.py || [ "$$CI" != true ] # fills the cache of its layers
 	$(PYTEST) --durations=15 -m system tests
 
 test-debian13: setup ## setup, demo, BIRD 2 and 3, etcd and packages inside a fresh Debian 13 (root; STEPS=...: only these)
@@ -60,7 +61,7 @@ every: setup ## the tests of 'test', without lint
 
 chaos: setup ## the full fault injection suite, with packet counts; needs an idle machine (root)
 	@$(PYTHON) deploy/setup/pinned.py
-	$(BIN)/pytest tests/lab tests/egress tests/wiring tests/trust tests/sim -m chaos
+	$(BIN)/pytest tests/lab tests/egress tests/wiring tests/trust tests/sim tests/vm -m chaos
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
 	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/trust/test_intake.py -s
@@ -72,7 +73,7 @@ vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel in a V
 	@$(PYTHON) deploy/setup/setup.py --vm
 	$(BIN)/pytest tests/vm -m vm
 
-image: setup ## build the orchestrator image build/image.tar and its SBOM; needs no container engine
+image: setup ## build the image build/image.tar and its SBOM; needs no container engine
 	$(BIN)/python deploy/image/build.py
 
 packages: setup ## Debian packages for this release and architecture: build/packages (SIGN=KEY: a signed repository)

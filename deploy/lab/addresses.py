@@ -32,6 +32,8 @@ PROBED = dict(zip(GATEWAYS, ("10.78.0.1/32", "10.78.0.2/32", "10.78.0.3/32"), st
 ETCD = {"etcd-1": "10.99.0.11", "etcd-2": "10.99.0.12", "etcd-3": "10.99.0.13"}
 CONTROL_PLANE, WORKER_MANAGEMENT = "10.99.0.51", "10.99.0.61"
 """Management addresses that exist only in a lab with Kubernetes."""
+CONTROL_PLANE_LAN = "10.10.0.51"
+"""The API server reaches the kubelets from this address."""
 ORCHESTRATORS = {"orch-1": "10.99.0.21", "orch-2": "10.99.0.22", "orch-3": "10.99.0.23"}
 
 

@@ -18,6 +18,8 @@ PLANNED = ("Draining", "PeerUpdated", "StandbyAdvertising", "ActiveHealthy")
 DRAIN_PROBES = 10_000
 DRAIN_WINDOW = (2_000, 8_000)
 RETURN_LIMIT_S = 10.0
+NODE_RETURN_LIMIT_S = 60.0
+"""For a gateway in a pod, whose node must first start containerd and kubelet."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +53,7 @@ class Facts:
     """Addresses assigned to the Kubernetes Services; empty without a cluster."""
     given_after: Mapping[str, str]
     network: Conditions = IDEAL
+    return_limit_s: float = RETURN_LIMIT_S
 
 
 @dataclass(frozen=True)
@@ -119,8 +122,9 @@ def return_loses_nothing(facts: Facts) -> Verdict:
 
 
 def return_is_quick(facts: Facts) -> Verdict:
-    """Check that the pool's former owner was a ready standby within RETURN_LIMIT_S of power-on."""
-    return facts.return_s <= RETURN_LIMIT_S, f"ready after {facts.return_s:.1f} s, at most {RETURN_LIMIT_S:g}"
+    """Check that the pool's former owner was a ready standby soon after power-on."""
+    limit_s = facts.return_limit_s
+    return facts.return_s <= limit_s, f"ready after {facts.return_s:.1f} s, at most {limit_s:g}"
 
 
 def drain_moves_in_the_window(facts: Facts) -> Verdict:

@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
@@ -29,6 +30,8 @@ from bgplb_lab.options import (
     NetworkOption,
     NewIdOption,
     PictureOption,
+    PodsOption,
+    ProxyModeOption,
     QueueOption,
     RateOption,
     RttOption,
@@ -42,7 +45,7 @@ from bgplb_lab.options import (
     write,
 )
 from bgplb_lab.standard import Family, Options
-from bgplb_lab.topology import Auth
+from bgplb_lab.topology import Auth, ProxyMode
 from rich.table import Table
 
 from orchestrator.cli.verify.datapath import Row
@@ -117,6 +120,8 @@ def up(
     shared_nat: SharedNatOption = None,
     firewalls: FirewallsOption = None,
     health_check: Annotated[bool, typer.Option("--health-check", help="Give the pool a TCP health check.")] = False,
+    pods: PodsOption = False,
+    proxy_mode: ProxyModeOption = ProxyMode.NFTABLES,
 ) -> None:
     """Start a lab, and keep it running.
 
@@ -129,6 +134,7 @@ def up(
       bgplb lab up --auth password    etcd over TLS, with a user for each daemon
       bgplb lab up --edges 2          the upper half of the pool enters through edge-2
       bgplb lab up --kubernetes       then: bgplb lab exec kube-1 -- kubectl get eip,services -A
+      bgplb lab up --pods             real nodes; then: bgplb lab exec kube-1 -- kubectl get pods -A
       bgplb lab up --egress           then: bgplb lab exec tenant-1 -- ping 198.51.100.10
       bgplb lab up --network wan      delay, jitter, a rate limit, one shared NAT, host firewalls
       bgplb lab up --rtt 160 --jitter 10 --firewalls
@@ -141,6 +147,7 @@ def up(
         options = Options(
             edges, auth, outside=Family(outside), kubernetes=kubernetes, network=conditions, health_check=health_check
         )
+        options = replace(options, pods=pods, proxy_mode=proxy_mode)
         if tenants and not usermode.has_srv6():
             raise RefusedByState(f"this kernel lacks {usermode.LACKING}: 'make demo-egress' boots a guest kernel")
         lab = Lab(lab_id, say, egress_demo.topology()) if tenants else new_lab(lab_id, options)
@@ -345,12 +352,14 @@ def demo(
     queue: QueueOption = None,
     shared_nat: SharedNatOption = None,
     firewalls: FirewallsOption = None,
+    pods: PodsOption = False,
+    proxy_mode: ProxyModeOption = ProxyMode.NFTABLES,
 ) -> None:
     """Demonstrate and check a failover after a power cut, in a temporary lab.
 
-    Takes about a minute. Exits with 0 only if all checks pass. With --kubernetes, an EIPPool and a Service are
-    applied first, and the Service must keep its address. With --egress, tenant connections must survive the failover
-    and further faults; this takes several minutes.
+    Takes about a minute. Exits with 0 only if all checks pass. With --kubernetes or --pods, an EIPPool and a
+    Service are applied first, and the Service must keep its address. With --egress, tenant connections must survive
+    the failover and further faults; this takes several minutes.
 
     \b
     Example:
@@ -363,7 +372,9 @@ def demo(
         _demo_egress(json_file, picture_file, lab_id)
         return
     with telling_errors():
-        options = Options(edges, auth, family, kubernetes=kubernetes, network=conditions)
+        options = Options(
+            edges, auth, family, kubernetes=kubernetes, network=conditions, pods=pods, proxy_mode=proxy_mode
+        )
         result = failover_demo.demo(new_lab(lab_id, options), keep)
         write(json_file, json.dumps(result.document, indent=2) + "\n")
         write(picture_file, result.svg)

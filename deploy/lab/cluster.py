@@ -1,7 +1,7 @@
 """Adds a Kubernetes cluster to a topology, with the gateways and the worker as its nodes.
 
-The control plane is an extra host on the management network. There is no kubelet: `kubectl.py` writes the status of the
-nodes and the pod. As in every lab, the pod is an echo server on the worker.
+The control plane is an extra host on the management network. Unless `pods/nodes.py` adds kubelets, `kubectl.py` writes
+the status of the nodes and the pod, which is an echo server on the worker as in every lab.
 """
 
 import json
@@ -13,7 +13,7 @@ from typing import Any
 
 from bgplb_lab import addresses, configs
 from bgplb_lab.credentials import VALID_DAYS
-from bgplb_lab.topology import LAN, MANAGEMENT, Machine, Port, Role, Service, Topology
+from bgplb_lab.topology import LAN, MANAGEMENT, Machine, Port, ProxyMode, Role, Service, Topology
 from cryptography import x509
 
 from orchestrator.store.certificates import Authority
@@ -31,6 +31,7 @@ PINNED = (
 )
 """The programs that the cluster needs from `deploy/setup/pinned.py`."""
 PODS, SERVICES = "10.244.0.0/16,fd10:244::/48", "10.96.0.0/16,fd96::/112"
+API_SERVICE = "10.96.0.1"
 APP = {"app": "public-ingress"}
 NAMESPACE, SERVICE = "ingress-system", "public-ingress"
 
@@ -83,18 +84,18 @@ def _member(machine: Machine, lab: Topology) -> Machine:
     ports = machine.ports
     if machine.role is Role.WORKER:
         ports, services = (*ports, _management(addresses.WORKER_MANAGEMENT)), (*services, METALLB)
-    files = machine.files | {"kubernetes/proxy.yaml": configs.to_yaml(_proxy(machine.name))}
+    files = machine.files | {"kubernetes/proxy.yaml": configs.to_yaml(_proxy(machine.name, lab.proxy_mode))}
     # kube-proxy replaces the lab's static DNAT rules.
     return replace(machine, ports=ports, nft="", files=files, services=services)
 
 
-def _proxy(node: str) -> dict[str, Any]:
+def _proxy(node: str, mode: ProxyMode) -> dict[str, Any]:
     """Return a node's kube-proxy configuration, which leaves the conntrack limits and timeouts unchanged."""
     limits = dict.fromkeys(("tcpEstablishedTimeout", "tcpCloseWaitTimeout", "udpTimeout", "udpStreamTimeout"), "0s")
     return {
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
-        "mode": "nftables",
+        "mode": mode.value,
         "hostnameOverride": node,
         "clusterCIDR": PODS,
         "clientConnection": {"kubeconfig": f"{FOLDER}/{PROXY}.yaml"},
@@ -148,8 +149,12 @@ class ClusterIssuer:
             yield from self._authority.issue(user, stem, group=group).items()
         if machine.role in USERS:
             yield "ca.pem", self._authority.pem
+        if machine.role in NODES:
+            yield "kubelet.yaml", configs.to_yaml(_kubeconfig("kubelet"))
+            yield from self._authority.issue(f"system:node:{machine.name}", "kubelet", group="system:nodes").items()
         if machine.role is Role.CONTROL_PLANE:
-            names = [x509.IPAddress(ip_address(machine.management)), x509.DNSName("kubernetes.default.svc")]
+            ips = (x509.IPAddress(ip_address(each)) for each in (machine.management, API_SERVICE))
+            names = [*ips, x509.DNSName("kubernetes.default.svc")]
             yield from self._authority.issue("kube-apiserver", "server", names).items()
             yield from self._authority.issue("accounts", "accounts").items()
 

@@ -65,6 +65,7 @@ class Issuer:
 
     def __init__(self, topology: Topology) -> None:
         self.auth = topology.auth
+        self._enrolled, self._orchestrators = topology.kubelets, topology.orchestrators
         self._authority = Authority("bgplb-lab-ca", datetime.now(UTC), VALID_DAYS)
         self._passwords = {user: secrets.token_hex(16) for user in users(topology)}
 
@@ -74,11 +75,22 @@ class Issuer:
             return self._authority.issue(user, stem)
         return {f"{stem}.password": self._passwords[user] + "\n"}
 
+    def _for_chart(self) -> dict[str, str]:
+        """Return the credential files from which the chart's Secrets are made: name -> content."""
+        found = {"ca.pem": self._authority.pem, "ca.key": self._authority.key, **self._login(ROOT, ROOT)}
+        for name in self._orchestrators:
+            found |= self._login(f"bgplb-orchestrator-{name}", name)
+        return found
+
     def files(self, machine: Machine) -> Iterator[tuple[str, str]]:
         """Yield (relative path, content) of a host's credential files in /etc/bgplb."""
         if self.auth is Auth.NONE:
             return
         user = daemon_user(machine.name, machine.role)
+        if machine.name in self._enrolled:
+            return
+        if machine.role is Role.CONTROL_PLANE and self._enrolled:
+            yield from ((f"pki/{name}", text) for name, text in self._for_chart().items())
         if machine.role is Role.ETCD or user is not None:
             yield "ca.pem", self._authority.pem
         if machine.role is Role.ETCD:

@@ -9,7 +9,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from bgplb_lab import checks, kubectl, observe, report
@@ -198,7 +198,8 @@ def cut_and_return(
     power_ns = time.monotonic_ns()
     catalog.heal(lab, "power-cut", OWNER)
     on_return()
-    returned = observe.wait_settled(lab, MOVE_TIMEOUT_S, str(after["owner"]))
+    boot_s = checks.NODE_RETURN_LIMIT_S if lab.topology.kubelets else 0.0
+    returned = observe.wait_settled(lab, boot_s + MOVE_TIMEOUT_S, str(after["owner"]))
     ready_ns = time.monotonic_ns()
     prober.wait_until(prober.due_now() + AFTER_PROBES)
     run = prober.stop()
@@ -308,6 +309,8 @@ def demo(lab: Lab, keep: bool = False) -> DemoResult:
         left = link_cut_and_return(lab)
         after = kubectl.addresses(lab) if in_cluster else {}
         facts = facts_of(cut, drain, left, (foreign, observe.foreign(lab, machines)), (given, after))
+        if lab.topology.kubelets:
+            facts = replace(facts, return_limit_s=checks.NODE_RETURN_LIMIT_S)
     took_s = time.monotonic() - began
     document = report.demo_json(facts, checks.checked(facts), phases_of(cut), took_s)
     return DemoResult(document, picture.draw(scene_of(cut, lab.topology.services)))

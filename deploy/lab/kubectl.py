@@ -10,7 +10,7 @@ from bgplb_lab import cluster, control
 from bgplb_lab.addresses import SERVICE, UDP_PORT
 from bgplb_lab.errors import LabError
 from bgplb_lab.programs import DEPLOY
-from bgplb_lab.topology import Role
+from bgplb_lab.topology import ProxyMode, Role
 
 if TYPE_CHECKING:
     from bgplb_lab.lab import Lab
@@ -30,10 +30,10 @@ OF_METALLB = (
 """The kinds applied from MetalLB's manifest. Its speakers and webhook do not run."""
 
 
-def kubectl(lab: "Lab", *words: str, given: str = "") -> str:
+def kubectl(lab: "Lab", *words: str, given: str = "", timeout_s: float = TIMEOUT_S) -> str:
     """Run kubectl as administrator with `given` on stdin and return its output. Raises LabError if it fails."""
     program = str(lab.programs_folder / "kubectl")
-    return lab.inside(PLANE, program, *words, stdin=given, timeout_s=TIMEOUT_S, environment=lab.environment)
+    return lab.inside(PLANE, program, *words, stdin=given, timeout_s=timeout_s, environment=lab.environment)
 
 
 def apply(lab: "Lab", text: str, *words: str) -> None:
@@ -42,14 +42,20 @@ def apply(lab: "Lab", text: str, *words: str) -> None:
 
 
 def install(lab: "Lab") -> None:
-    """Wait for the API server, install MetalLB's and bgplb's CRDs and RBAC, and create the Nodes and the Pod."""
+    """Wait for the API server, install MetalLB's and bgplb's CRDs and RBAC, and create the Nodes and the Pod.
+
+    With kubelets, only MetalLB and the Service's namespace are installed.
+    """
     began = time.monotonic()
     control.wait_for("the API server to be ready", lambda: is_ready(lab), START_TIMEOUT_S, 0.2)
-    lab.say(f"API server ready after {time.monotonic() - began:.1f} s; installing MetalLB and bgplb's CRDs")
+    lab.say(f"API server ready after {time.monotonic() - began:.1f} s; installing CRDs")
     found = [each for each in objects(lab.programs_folder / "metallb-manifest") if kind_of(each) in OF_METALLB]
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": cluster.NAMESPACE}}
+    if lab.topology.kubelets:
+        apply(lab, "\n---\n".join([*found, cluster.stated([namespace])]))
+        return
     for name in ("namespace.yaml", "objects.yaml"):
         found += [each for each in objects(OURS / name) if kind_of(each) not in PODS]
-    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": cluster.NAMESPACE}}
     nodes = cluster.nodes(lab.topology)
     apply(lab, "\n---\n".join([*found, cluster.stated([namespace, *nodes])]))
     kubectl(lab, "wait", "--for=condition=Established", "--timeout=60s", "crd", "--all")
@@ -81,7 +87,8 @@ def kind_of(text: str) -> str:
 def serve(lab: "Lab") -> None:
     """Apply the pool and Service manifests, and wait until the lab's client host can reach every Service address."""
     lab.say("waiting for both gateways to be ready")
-    apply(lab, lab.topology.manifests["edge-gateway.yaml"])
+    if group := lab.topology.manifests.get("edge-gateway.yaml"):
+        apply(lab, group)
     kubectl(lab, "wait", "--for=condition=Degraded=false", "--timeout=60s", "edgegateways", "--all")
     began = time.monotonic()
     kubectl(lab, "apply", "--server-side", f"--filename={MANIFESTS}")
@@ -113,10 +120,15 @@ def addresses(lab: "Lab") -> dict[str, str]:
 
 def wait_for_proxy(lab: "Lab", node: str) -> None:
     """Wait until a node's kube-proxy has programmed the Service; a power cut erases its rules."""
+    listing = {
+        ProxyMode.NFTABLES: ("nft", "list", "map", "ip", "kube-proxy", "service-ips"),
+        ProxyMode.IPTABLES: ("iptables", "--table=nat", "--list-rules", "KUBE-SERVICES"),
+        ProxyMode.IPVS: ("ipset", "list", "KUBE-LOAD-BALANCER"),
+    }[lab.topology.proxy_mode]
 
     def serves() -> bool | None:
         try:
-            known = lab.inside(node, "nft", "list", "map", "ip", "kube-proxy", "service-ips")
+            known = lab.inside(node, *listing)
         except LabError:
             return None
         return SERVICE in known or None

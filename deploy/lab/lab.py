@@ -16,6 +16,7 @@ from bgplb_lab import control, credentials, kubectl, programs, standard
 from bgplb_lab.cluster import ClusterIssuer
 from bgplb_lab.conditions import IDEAL
 from bgplb_lab.errors import LabError, MissingPrerequisite, NotFound, RefusedByState
+from bgplb_lab.pods import cgroups, chart, images, nodes
 from bgplb_lab.topology import FABRIC, OWN_PROGRAMS, Auth, Machine, Port, Role, Topology
 from pydantic import TypeAdapter
 
@@ -119,6 +120,11 @@ class Lab:
         """Translate a path on a running host to one that is valid outside the lab."""
         return Path(f"/proc/{self.pid(name)}/root{path}")
 
+    def socket_in(self, name: str, path: str) -> str | None:
+        """Find a Unix socket on a host or in one of its pods, and return a path that is valid outside the lab."""
+        pids = cgroups.processes(self.disk_folder / name) if name in self.topology.kubelets else [self.pid(name)]
+        return next((found for pid in pids if os.path.exists(found := f"/proc/{pid}/root{path}")), None)  # noqa: PTH110
+
     def log_folder(self, name: str) -> Path:
         """The directory of a host's service logs, which survives power cuts."""
         return self.disk_folder / name / "log"
@@ -182,6 +188,8 @@ class Lab:
         self.programs_folder.mkdir()
         for name, path in pinned.items():
             (self.programs_folder / name).symlink_to(path)
+        if self.topology.kubelets:
+            images.prepare(self)
         issuer, cluster_issuer = credentials.Issuer(self.topology), ClusterIssuer()
         for machine in self.machines.values():
             self.make_disk(machine, issuer, cluster_issuer)
@@ -207,7 +215,12 @@ class Lab:
             if machine not in servers:
                 self.start_services(machine, daemons)
         if cluster and daemons:
+            self.install_chart() if self.topology.kubelets else None
             kubectl.serve(self)
+
+    def install_chart(self) -> None:
+        """Start the orchestrators, the gateways and the echo server as pods."""
+        chart.install(self)
 
     def down(self) -> None:
         """Kill the lab's hosts and delete its directories, in any state; raises NotFound if the lab does not exist."""
@@ -217,6 +230,8 @@ class Lab:
         while found := control.processes_of(self.specs_folder):
             for pid, name in found.items():
                 control.kill_machine(name, pid)
+        for name in self.topology.kubelets:
+            cgroups.remove(self.disk_folder / name)
         for folder in (self.run_folder, self.disk_folder):
             shutil.rmtree(folder, ignore_errors=False) if folder.exists() else None
         for root in (RUN_ROOT, DISK_ROOT):
@@ -261,6 +276,9 @@ class Lab:
             log = self.log_folder(machine.name) / "machine.log"
             tail = log.read_text(encoding="utf-8").strip().splitlines()[-1:] if log.exists() else []
             raise LabError(f"host {machine.name} failed to start: {' '.join(tail) or 'no output'} (log: {log})")
+        if machine.name in self.topology.kubelets:
+            group = f"bgplb-lab-{self.lab_id}-{machine.name}"
+            cgroups.create(self.disk_folder / machine.name, group, self.pid(machine.name))
 
     def make_disk(self, machine: Machine, issuer: credentials.Issuer, of_cluster: ClusterIssuer) -> None:
         """Create a host's persistent directories, configuration files and credentials."""
@@ -280,6 +298,14 @@ class Lab:
         binds = [[str(disk / "lib"), "/var/lib/bgplb"], *([str(disk / f"etc/{n}"), f"/etc/{n}"] for n in OWN_FOLDERS)]
         if machine.role in (Role.ORCHESTRATOR, Role.CONTROL_PLANE):
             binds.append([str(self.disk_folder / "manifests"), "/etc/bgplb/manifests"])
+        private = ["bgplb"]
+        if machine.name in self.topology.kubelets:
+            private += nodes.PRIVATE
+            for target in nodes.ON_DISK:
+                source = disk / target.strip("/").replace("/", "-")
+                source.mkdir(exist_ok=True)
+                binds.append([str(source), target])
+            binds.append([str(self.disk_folder / images.FOLDER), nodes.IMAGES])
         return {
             "name": machine.name,
             "log_folder": str(self.log_folder(machine.name)),
@@ -289,7 +315,7 @@ class Lab:
                 "HOME": "/root",
                 "PYTHONUNBUFFERED": "1",
             },
-            "private_folders": {"/etc": OWN_FOLDERS, "/var/lib": ["bgplb"]},
+            "private_folders": {"/etc": OWN_FOLDERS, "/var/lib": private},
             "binds": binds,
             "run_folders": ["/run/bird", "/run/lock", "/run/lab"],
             "sysctls": machine.sysctls,

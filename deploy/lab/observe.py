@@ -30,11 +30,15 @@ def replica(lab: Lab, request: dict[str, Any]) -> dict[str, Any]:
     errors = []
     running = lab.pids()
     for name in lab.topology.orchestrators:
-        if name not in running:
+        path = f"/run/bgplb/{name}.sock"
+        found = f"/proc/{running[name]}/root{path}" if name in running else None
+        if nodes := lab.topology.kubelets:
+            found = next(filter(None, (lab.socket_in(node, path) for node in nodes)), None)
+        if found is None:
             errors.append(f"{name} is off")
             continue
         try:
-            answer = control.ask_socket(f"/proc/{running[name]}/root/run/bgplb/{name}.sock", request)
+            answer = control.ask_socket(found, request)
         except Unreachable as failed:
             errors.append(str(failed))
             continue
@@ -263,7 +267,7 @@ def left_on(lab: Lab, gateway: str, like: str) -> tuple[str, ...]:
 def bird_route(lab: Lab, machine: str, prefix: str) -> str:
     """Output of `show route PREFIX` from bgplb's BIRD on a host; empty if there is no route (reply code 8001)."""
     try:
-        return lab.inside(machine, "birdc", "-s", OUR_BIRD_SOCKET, "show", "route", prefix)
+        return control.run(["birdc", "-s", lab.socket_in(machine, OUR_BIRD_SOCKET) or "", "show", "route", prefix])
     except LabError as absent:
         if "Network not found" in str(absent):
             return ""

@@ -18,6 +18,7 @@ from enum import StrEnum
 from bgplb_lab import addresses, cluster, configs, uplinks
 from bgplb_lab.addresses import ETCD, NAT_BOXES, OUTSIDE_IPV6, SITES, TCP_PORT, UDP_PORT, Site
 from bgplb_lab.conditions import IDEAL, Conditions
+from bgplb_lab.pods import nodes
 from bgplb_lab.topology import (
     FABRIC,
     LAN,
@@ -31,6 +32,7 @@ from bgplb_lab.topology import (
     Port,
     Profile,
     Programs,
+    ProxyMode,
     Role,
     Service,
     Topology,
@@ -54,7 +56,10 @@ class Family(StrEnum):
 
 @dataclass(frozen=True)
 class Options:
-    """Options of the standard lab. `family`: IP versions of the probes. `outside`: IP version of the underlay."""
+    """Options of the standard lab. `family`: IP versions of the probes. `outside`: IP version of the underlay.
+
+    `pods`: a cluster of real nodes that runs the chart. It implies `kubernetes` and certificate authentication.
+    """
 
     edges: int = 1
     auth: Auth = Auth.NONE
@@ -65,6 +70,8 @@ class Options:
     gateways: int = 2
     network: Conditions = IDEAL
     health_check: bool = False
+    pods: bool = False
+    proxy_mode: ProxyMode = ProxyMode.NFTABLES
 
 
 PLAIN = Options()
@@ -279,7 +286,7 @@ def worker(programs: Programs) -> Machine:
 
 def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Topology:
     """Build the standard topology for these options."""
-    auth, sites = options.auth, SITES[: options.edges]
+    auth, sites = Auth.CERTIFICATE if options.pods else options.auth, SITES[: options.edges]
     nat_boxes = dict(list(NAT_BOXES.items())[: options.gateways])
     gateways = [gateway(letter, auth, programs) for letter in nat_boxes]
     client = Machine(
@@ -316,5 +323,10 @@ def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Top
         prefixes=addresses.POOL_PREFIXES,
         unmanaged=addresses.FLOOR_PREFIX,
         probed={gateway.name: addresses.PROBED[gateway.name] for gateway in gateways},
+        proxy_mode=options.proxy_mode,
     )
-    return uplinks.apply(cluster.joined(found) if options.kubernetes else found, options.network, programs)
+    if options.kubernetes or options.pods:
+        found = cluster.joined(found)
+    if options.pods:
+        found = nodes.with_kubelets(found, programs)
+    return uplinks.apply(found, options.network, programs)

@@ -61,6 +61,14 @@ class Profile(StrEnum):
         return self.interval_ms * PROFILES[self.value].multiplier
 
 
+class ProxyMode(StrEnum):
+    """kube-proxy's mode."""
+
+    NFTABLES = "nftables"
+    IPTABLES = "iptables"
+    IPVS = "ipvs"
+
+
 class Auth(StrEnum):
     """How daemons authenticate to etcd. Any method but NONE enables TLS and access control."""
 
@@ -141,6 +149,7 @@ class Topology:
     `prefixes`: the pool under test. `unmanaged`: a prefix outside bgplb's control, whose withdrawal at the edge shows
     BFD's detection time. `probed`: the prefix that each gateway announces while its BGP session is up. `pinned`:
     programs needed from `deploy/setup/pinned.py`. `taps`: the link emulators' tap devices, each with its bridge.
+    `kubelets`: the hosts that are real Kubernetes nodes. With any, orchestrators and node agents run in pods.
     """
 
     machines: dict[str, Machine]
@@ -155,6 +164,8 @@ class Topology:
     pinned: tuple[str, ...] = ()
     network: Conditions = IDEAL
     taps: dict[str, str] = field(default_factory=dict)
+    kubelets: tuple[str, ...] = ()
+    proxy_mode: ProxyMode = ProxyMode.NFTABLES
 
     def having(self, *roles: Role) -> tuple[str, ...]:
         """Names of the hosts with these roles, grouped in the order of `roles`."""

@@ -18,6 +18,8 @@ NEEDED = {
     "gpg": "signing a repository of packages",
     "gpg-agent": "the signing key, for gpg",
     "iproute2": "ip, for bulk changes and the lab's namespaces",
+    "ipset": "kube-proxy's IPVS mode in the lab",
+    "iptables": "kube-proxy's iptables mode and the pod network in the lab",
     "libfaketime": "the lab's clock-jump fault",
     "nftables": "marks, probe address, MSS",
     "tcpdump": "packet captures in the lab",

@@ -75,6 +75,9 @@ PROGRAMS = {
         Program("kube-apiserver", "packages", "kubernetes-server", "bin/kube-apiserver"),
         Program("kube-controller-manager", "packages", "kubernetes-server", "bin/kube-controller-manager"),
         Program("kube-proxy", "packages", "kubernetes-node", "bin/kube-proxy"),
+        Program("kube-scheduler", "packages", "kubernetes-server", "bin/kube-scheduler"),
+        Program("kubelet", "packages", "kubernetes-node", "bin/kubelet"),
+        Program("container-runtime", "runtime", "containerd"),
         Program("promtool", "prometheus", "prometheus", "usr/bin/promtool"),
         Program("prometheus", "prometheus", "prometheus", "usr/bin/prometheus"),
         Program("etcd", "etcd", "go.etcd.io/etcd/server/v3"),
@@ -128,15 +131,16 @@ def unpack(program: Program, _go: str, folder: Path) -> Path:
 
 
 def take_apart(program: Program, _go: str, folder: Path) -> Path:
-    """Extract the program from its Debian package; installing that would start a service."""
+    """Extract the program from the Debian packages in `package.txt`; installing them would start a service."""
     failure = f"cannot fetch {program.name}"
-    fetch = ["env", "-C", str(folder), "apt-get", "-o", "APT::Sandbox::User=root", "download", program.module]
+    names = re.findall(r"^[a-z]\S*", (HERE / program.folder / "package.txt").read_text(), re.MULTILINE)
+    fetch = ["env", "-C", str(folder), "apt-get", "-o", "APT::Sandbox::User=root", "download", *names]
     if not run_logged(fetch, LOG, failure, tolerate_failure=True):
         run_logged(["apt-get", "update"], LOG, failure)
         run_logged(fetch, LOG, failure)
-    (package,) = folder.glob("*.deb")
-    run_logged(["dpkg-deb", "-x", str(package), str(folder)], LOG, failure)
-    return folder / program.main
+    for package in sorted(folder.glob("*.deb")):
+        run_logged(["dpkg-deb", "-x", str(package), str(folder / "root")], LOG, failure)
+    return folder / "root" / program.main
 
 
 def compile_kernel(program: Program, _go: str, folder: Path) -> Path:

@@ -61,6 +61,7 @@ FAULTS = {
     "forward-drop": "--on edge-1",
     "vpn-rules": "--on active",
     "dnat-missing": "--on active",
+    "overlay-cut": "--on active",
     "service-kill": "--on worker-1",
 }
 """How each fault strikes."""
@@ -89,6 +90,7 @@ MAKING_ONE = {
     "lab bench saturated": "--seconds 1 --keep --json {folder}/record.json",
     "lab bench blips": "--runs 1 --keep --json {folder}/record.json",
     "lab bench tenants": "--runs 1 --json {folder}/record.json",
+    "lab bench pods": "--runs 1 --keep --json {folder}/record.json",
     "lab bench rivals": "--runs 1 --json {folder}/record.json",
     "lab bench soak": "--moves 2 --warm-after 1 --json {folder}/record.json",
     "verify datapath": "--keep --json {folder}/record.json",

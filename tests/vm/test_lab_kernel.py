@@ -1,4 +1,4 @@
-"""The WireGuard contract and a pool failover with kernel WireGuard, in the lab's own kernel (User-Mode Linux)."""
+"""Kernel WireGuard and kube-proxy's IPVS mode, in the lab's own kernel (User-Mode Linux)."""
 
 import sys
 
@@ -13,7 +13,7 @@ WITHIN_S = 1200.0
 pytestmark = [pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
 
 
-@pytest.mark.parametrize("job", ["wireguard", "failover"])
+@pytest.mark.parametrize("job", ["wireguard", "failover", pytest.param("kube-proxy", marks=pytest.mark.chaos)])
 def test_the_job_passes_with_kernel_wireguard(job: str) -> None:
     record = RESULTS / f"{job}.xml"
     record.unlink(missing_ok=True)

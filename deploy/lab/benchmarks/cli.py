@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 from bgplb_lab import demo, report, usermode
-from bgplb_lab.benchmarks import leadership, rivals_bench, scale, soak, stability
+from bgplb_lab.benchmarks import leadership, pods, rivals_bench, scale, soak, stability
 from bgplb_lab.conditions import WAN, Preset
 from bgplb_lab.egress import bench as egress_bench
 from bgplb_lab.egress import demo as egress_demo
@@ -25,6 +25,8 @@ from bgplb_lab.options import (
     KeepOption,
     NetworkOption,
     NewIdOption,
+    PodsOption,
+    ProxyModeOption,
     QueueOption,
     RateOption,
     RttOption,
@@ -38,7 +40,7 @@ from bgplb_lab.options import (
     write,
 )
 from bgplb_lab.standard import Family, Options
-from bgplb_lab.topology import Auth, Profile
+from bgplb_lab.topology import Auth, Profile, ProxyMode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Run benchmarks in a temporary lab.")
 
@@ -74,6 +76,8 @@ def failover(
     queue: QueueOption = None,
     shared_nat: SharedNatOption = None,
     firewalls: FirewallsOption = None,
+    in_pods: PodsOption = False,
+    proxy_mode: ProxyModeOption = ProxyMode.NFTABLES,
 ) -> None:
     """Measure the outage of repeated power cuts against the BFD baseline.
 
@@ -96,10 +100,13 @@ def failover(
     conditions = conditions_of(network, rtt, jitter, rate, queue, shared_nat, firewalls)
     if pools and conditions.emulated:
         raise typer.BadParameter("--pools cannot be combined with a delay or a rate limit")
+    if in_pods and (without or pools):
+        raise typer.BadParameter("--pods cannot be combined with --without or --pools")
     if edges > 1 and (without or pools):
         raise typer.BadParameter("--edges 2 cannot be combined with --without or --pools: both need a single edge")
     with telling_errors():
-        lab = new_lab(lab_id, Options(edges, auth, family, profile=profile, network=conditions))
+        options = Options(edges, auth, family, profile=profile, network=conditions, pods=in_pods, proxy_mode=proxy_mode)
+        lab = new_lab(lab_id, options)
         if pools:
             document = scale.bench_failover(lab, pools, runs, keep)
             write(json_file, json.dumps(document, indent=2) + "\n")
@@ -322,3 +329,30 @@ def rivals(
 
 
 app.command("soak")(telling_errors()(soak.command))
+
+
+@app.command("pods")
+def on_real_nodes(
+    runs: Annotated[int, typer.Option("--runs", min=1, help="Repetitions of each event.")] = 10,
+    proxy_mode: ProxyModeOption = ProxyMode.NFTABLES,
+    profile: ProfileOption = Profile.FAST,
+    json_file: JsonOption = None,
+    lab_id: NewIdOption = None,
+    keep: KeepOption = False,
+) -> None:
+    """Count what clients lose on real Kubernetes nodes, with bgplb installed from its chart.
+
+    The events are a broken overlay, `kubectl drain`, a rolling update of the gateways, and the replacement of the pod
+    of a Service with `externalTrafficPolicy: Local`. The run ends with an uninstall. Exits with 1 if a check fails.
+
+    \b
+    Example:
+      bgplb lab bench pods --runs 3 --kube-proxy iptables
+    """
+    check_writable(json_file)
+    with telling_errors():
+        document = pods.bench(new_lab(lab_id, Options(profile=profile, pods=True, proxy_mode=proxy_mode)), runs, keep)
+        write(json_file, json.dumps(document, indent=2) + "\n")
+        out.print(pods.table(document))
+        if not all(check["ok"] for check in document["checks"]):
+            raise typer.Exit(1)

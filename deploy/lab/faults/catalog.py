@@ -68,9 +68,11 @@ class Fault:
 
 
 RATE_LIMITED, NO_CLUSTER = "a lab with a rate limit", "a lab without Kubernetes"
+REAL_NODES = "a lab with real Kubernetes nodes"
 LAB_KINDS: dict[str, Callable[[Topology], bool]] = {
     RATE_LIMITED: lambda lab: bool(lab.network.rate_mbit),
     NO_CLUSTER: lambda lab: not lab.having(Role.CONTROL_PLANE),
+    REAL_NODES: lambda lab: bool(lab.kubelets),
 }
 
 ECHO = ("echo-udp", "echo-tcp")
@@ -237,6 +239,14 @@ EVERY_FAULT = (
         rules.restore_dnat,
         GATEWAYS,
         needs=NO_CLUSTER,
+    ),
+    Fault(
+        "overlay-cut",
+        "the node's VXLAN packets are dropped",
+        links.cut_overlay,
+        links.restore_overlay,
+        ON_LAN,
+        needs=REAL_NODES,
     ),
     Fault("service-kill", "the pod's servers die (SIGKILL)", killer(ECHO), starter(ECHO), (Role.WORKER,)),
 )

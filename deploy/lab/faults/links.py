@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from bgplb_lab import control, uplinks
 from bgplb_lab.lab import Lab, port_name
+from bgplb_lab.pods.nodes import VXLAN_PORT
 from bgplb_lab.standard import OUTER_PORTS
 from bgplb_lab.topology import FABRIC, LAN, MANAGEMENT, Machine, Role
 
@@ -51,6 +52,17 @@ def cut_lan(lab: Lab, node: str, value: str | None) -> int:
 def restore_lan(lab: Lab, node: str, value: str | None) -> None:
     """Restore a host's cluster LAN link by removing the drop filter of `cut_lan`."""
     drop_filter(lab, filter_name("cluster-link-cut", node, value))
+
+
+def cut_overlay(lab: Lab, node: str, value: str | None) -> int:
+    """Drop a node's VXLAN packets, so that it reaches no pod of another node; its LAN stays up."""
+    own = [port_name(node, port) for port in lab.machine(node).ports if port.bridge == LAN]
+    return put_filter(lab, filter_name("overlay-cut", node, value), filters(own, f"udp dport {VXLAN_PORT} drop"))
+
+
+def restore_overlay(lab: Lab, node: str, value: str | None) -> None:
+    """Remove the drop filter of `cut_overlay`."""
+    drop_filter(lab, filter_name("overlay-cut", node, value))
 
 
 def cut_uplink(lab: Lab, node: str, value: str | None) -> int:

@@ -1,4 +1,4 @@
-"""The pod's echo server. Run as `python -I -S echo.py udp|tcp PORT ADDRESS...`; standard library only."""
+"""The pod's echo server. Run as `python -I -S echo.py udp|tcp PORT ADDRESS[,ADDRESS]...`; standard library only."""
 
 import itertools
 import resource
@@ -10,6 +10,8 @@ import time
 SO_RCVBUFFORCE = 33  # socket(7); lets root exceed rmem_max
 ROOM_BYTES = 1 << 22
 """Receive buffer for several seconds of requests, so that a scheduling stall does not look like packet loss."""
+WHO = b"who"
+"""This datagram is answered with the source address that the server sees."""
 AT_ONCE, PAUSE_S = 16, 0.001
 """Replies per burst, and the pause between bursts.
 
@@ -44,7 +46,7 @@ def answer(server: socket.socket) -> None:
         except BlockingIOError:
             return
         try:
-            server.sendto(data, sender)
+            server.sendto(sender[0].encode() if data == WHO else data, sender)
         except OSError as lost:
             # No return route at the moment; the client correctly counts a loss.
             print(f"cannot reply to {sender}: {lost}", flush=True)
@@ -81,4 +83,4 @@ def echo_tcp(addresses: list[str], port: int) -> None:
 
 
 if __name__ == "__main__":
-    {"udp": echo_udp, "tcp": echo_tcp}[sys.argv[1]](sys.argv[3:], int(sys.argv[2]))
+    {"udp": echo_udp, "tcp": echo_tcp}[sys.argv[1]](",".join(sys.argv[3:]).split(","), int(sys.argv[2]))

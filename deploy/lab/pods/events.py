@@ -1,0 +1,185 @@
+"""Events in the life of a cluster, each measured with client traffic. The pool must be healthy with a standby."""
+
+import json
+import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from bgplb_lab import addresses, cluster, control, demo, kubectl, observe
+from bgplb_lab.errors import LabError
+from bgplb_lab.faults import catalog
+from bgplb_lab.lab import Lab
+from bgplb_lab.pods import chart
+from bgplb_lab.probes import Prober
+from bgplb_lab.topology import Role
+
+SESSION_ADDRESSES = ("10.10.0.200", "fd10::200")
+CONNECTIONS, EVERY_MS = 20, 200
+"""Open TCP connections per IP version, and the interval between the requests on each."""
+PROBE_INTERVAL_US = 10_000
+SETTLE_S = 90.0
+ASK_SOURCE = """\
+import socket, sys
+link = socket.socket(socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET, socket.SOCK_DGRAM)
+link.settimeout(5)
+link.sendto(b"who", (sys.argv[1], int(sys.argv[2])))
+print(link.recv(99).decode())
+"""
+
+
+@dataclass(frozen=True)
+class Cost:
+    """What clients lost during an event: UDP probes, the longest gap between answers, and open TCP connections."""
+
+    probes: int
+    lost: int
+    outage_ms: float
+    connections: int
+    broken: int
+
+
+def measured(lab: Lab, event: Callable[[], object]) -> Cost:
+    """Run `event` while the client sends probes and keeps TCP connections open."""
+    first_port = 20_000 + int(time.monotonic()) % 400 * CONNECTIONS  # those of the last event may be in TIME_WAIT
+    numbers = map(str, (CONNECTIONS, EVERY_MS, first_port))
+    ports = f"{addresses.TCP_PORT},{addresses.UDP_PORT}"
+    script = lab.programs.script("sessions", *numbers, ports, *lab.topology.services.values())
+    argv = control.enter(lab.pid("client"), script, whole=True)
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+        try:
+            if client.stdout is None or client.stdout.readline() != "ready\n":
+                raise LabError("the client cannot connect to the Service")
+            prober = Prober(lab, interval_us=PROBE_INTERVAL_US)
+            try:
+                prober.wait_until(100)
+                event()
+                prober.wait_until(prober.due_now() + 100)
+            finally:
+                counts = prober.stop().counts
+            tcp = json.loads(client.communicate("")[0])
+        finally:
+            client.kill()
+    return Cost(counts.sent, counts.lost, counts.outage_ms, tcp["connections"], tcp["reset"] + tcp["hung"])
+
+
+def settled(lab: Lab) -> tuple[str, str]:
+    """Wait until the pool is healthy with a standby, and return (owner, standby)."""
+    pool = observe.wait_settled(lab, SETTLE_S)
+    return str(pool["owner"]), str(pool["standby"])
+
+
+def patch(lab: Lab, name: str, spec: dict[str, object]) -> None:
+    """Merge fields into the spec of an object, named as KIND/NAME."""
+    words = ("patch", name, f"--namespace={cluster.NAMESPACE}", "--type=merge")
+    kubectl.kubectl(lab, *words, f"--patch={json.dumps({'spec': spec})}")
+
+
+def keep_connections(lab: Lab) -> None:
+    """Give the pool session addresses, and wait until the pod sees them and the gateways are in sync."""
+    patch(lab, f"eippool/{lab.topology.pool}", {"sessionAddresses": list(SESSION_ADDRESSES)})
+    control.wait_for("the session addresses", lambda: sources(lab)[0] == SESSION_ADDRESSES[0] or None, SETTLE_S, 0.5)
+    chart.rolled_out(lab, chart.NODE_NAMESPACE, chart.GATEWAYS)
+    settled(lab)
+
+
+def sources(lab: Lab) -> list[str]:
+    """Return the source address that the pod sees of the client's datagrams, per IP version."""
+    script = (lab.programs.python, "-I", "-S", "-c", ASK_SOURCE)
+    services = lab.topology.services.values()
+    return [lab.inside("client", *script, address, str(addresses.UDP_PORT)).strip() for address in services]
+
+
+def drain_owner(lab: Lab) -> Cost:
+    """Drain the owner's Node with kubectl, and uncordon it once the pool has left."""
+    owner, standby = settled(lab)
+
+    def event() -> None:
+        kubectl.kubectl(lab, "drain", owner, "--ignore-daemonsets")
+        observe.wait_settled(lab, SETTLE_S, standby, with_standby=False)
+        kubectl.kubectl(lab, "uncordon", owner)
+        chart.rolled_out(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
+        settled(lab)
+
+    return measured(lab, event)
+
+
+def restart_gateways(lab: Lab) -> Cost:
+    """Replace all gateway pods in a rolling update."""
+    settled(lab)
+
+    def event() -> None:
+        kubectl.kubectl(lab, "rollout", "restart", f"--namespace={chart.NODE_NAMESPACE}", chart.GATEWAYS)
+        chart.rolled_out(lab, chart.NODE_NAMESPACE, chart.GATEWAYS)
+        settled(lab)
+
+    return measured(lab, event)
+
+
+def cut_overlay(lab: Lab) -> Cost:
+    """Drop the owner's overlay packets until the pool has moved."""
+    owner, standby = settled(lab)
+
+    def event() -> None:
+        catalog.strike(lab, "overlay-cut", owner)
+        try:
+            observe.wait_settled(lab, demo.MOVE_TIMEOUT_S, standby, with_standby=False)
+        finally:
+            catalog.heal(lab, "overlay-cut", owner)
+
+    return measured(lab, event)
+
+
+def use_local_policy(lab: Lab) -> None:
+    """Move the pod to the owner and set `externalTrafficPolicy: Local`; returns once the pod sees the client."""
+    chart.run_echo(lab, settled(lab)[0])
+    patch(lab, f"service/{cluster.SERVICE}", {"externalTrafficPolicy": "Local"})
+
+    def sees_client() -> bool | None:
+        try:
+            return sources(lab)[0] == addresses.CLIENT or None
+        except LabError:
+            return None
+
+    control.wait_for("the pod to see the client's address", sees_client, SETTLE_S, 0.5)
+
+
+def replace_local_pod(lab: Lab) -> Cost:
+    """After `use_local_policy`: replace the pod by one on the other gateway, which the pool must follow."""
+    other = demo.other_than(lab, observe.pool(lab)["owner"])
+
+    def event() -> None:
+        chart.run_echo(lab, other)
+        observe.wait_settled(lab, SETTLE_S, other, with_standby=False)
+
+    return measured(lab, event)
+
+
+def uninstall(lab: Lab) -> list[str]:
+    """Uninstall as the manual says, and describe what is left of bgplb on the nodes."""
+    kubectl.kubectl(lab, "delete", "services", "--all", f"--namespace={cluster.NAMESPACE}")
+    kubectl.kubectl(lab, "wait", "--for=jsonpath={.status.addressesUsed}=0", f"eippool/{lab.topology.pool}")
+    kubectl.kubectl(lab, "delete", "eippools", "--all")
+    chart.helm(lab, "uninstall", "bgplb", "--wait")
+    (worker,) = lab.topology.having(Role.WORKER)
+    untouched = _sysctls(lab, worker)
+    left = [f"{node}: {line}" for node in lab.topology.gateways for line in sorted(_sysctls(lab, node) - untouched)]
+    return left + [f"{node}: {line}" for node in lab.topology.kubelets for line in _traces(lab, node)]
+
+
+def _sysctls(lab: Lab, node: str) -> set[str]:
+    pattern = r"^net\.ipv[46]\.(conf\.(all|default|lan0)\.[a-z_]*(forwarding|filter|mark|announce)|ip_forward$)"
+    return set(lab.inside(node, "sysctl", "--all", f"--pattern={pattern}").splitlines())
+
+
+def _traces(lab: Lab, node: str) -> list[str]:
+    found = lab.inside(node, "find", "/etc/bgplb", "/var/lib/bgplb", "-mindepth", "1").splitlines()
+    found += lab.inside(node, "find", "/run", "-maxdepth", "2", "-name", "bgplb*").splitlines()
+    for listing in (("ip", "-oneline", "link"), ("nft", "list", "tables"), ("ps", "-eo", "args")):
+        found += [
+            line[:120] for line in lab.inside(node, *listing).splitlines() if "bgplb" in line and "lab" not in line
+        ]
+    for family in ("-4", "-6"):
+        found += lab.inside(node, "ip", family, "route", "show", "table", "all", "proto", "77").splitlines()
+    found += [line for line in lab.inside(node, "ip", "address").splitlines() if "200/" in line]
+    return [*found, *sorted(observe.our_rules(lab, node))]
