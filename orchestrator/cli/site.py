@@ -147,6 +147,9 @@ def _await_site(env: Environment, plan: "Plan", login: Path) -> None:
 
     found = status_now(env, None, login, None)
     alive = {each["name"] for kind in AGENTS for each in found.get(kind, []) if each["agent"] == "fresh"}
+    if plan.site.kubernetes:
+        print("next: list all etcd members in the chart's value gateways.etcdEndpoints, if there are several")
+        return
     if silent := [name for name in plan.hosts() if name not in alive and name not in plan.idle]:
         print(f"next: on {', '.join(silent)}: bgplb site join FILE; then run this again")
         return

@@ -192,6 +192,8 @@ def _wait(env: Environment, machine: "Machine") -> str:
     """Wait until no doctor check fails, and return the operator's next step. Raises CliError on timeout."""
     if machine.role == "orchestrator" and (hint := await_member(env, machine)):
         return hint
+    if not machine.roles:  # the orchestrators are in a cluster, so doctor has nothing to check here
+        return "the other etcd hosts, then 'bgplb site apply'"
     later = "gateway" if machine.agent is not None else ""  # a gateway needs the edge, which joins after this host
     wait_until_healthy(env, machine.name, lambda: [each for each in failures(env) if each.part != later])
     print(f"{machine.name} is healthy")

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from orchestrator.config.files import parse
+from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.version import RELEASE
 from tests.kubernetes.chart import CHART, helm, objects
 from tests.pinned import pinned
@@ -36,6 +38,8 @@ def test_the_base_is_fresh() -> None:
     ("option", "said"),
     [
         ("orchestrators=4", "at '/orchestrators': value must be one of 0, 1, 2, 3"),
+        ("token=abc", "token: needs the value `server`"),
+        ("server=https://edge.example.net", "at '/server'"),
         ("image=", "at '/image': minLength"),
         ("resources.limit.cpu=1", "additional properties 'limit' not allowed"),
         ("imagePullSecrets={registry}", "at '/imagePullSecrets/0'"),
@@ -87,6 +91,25 @@ def test_values_reach_the_pods() -> None:
     assert monitor["spec"]["selector"]["matchLabels"].items() <= metadata["labels"].items()
     assert monitor["spec"]["podMetricsEndpoints"] == [{"port": "http", "interval": "15s"}]
     assert monitor["metadata"]["labels"]["release"] == "prometheus"
+
+
+@pytest.mark.parametrize(
+    ("server", "host"),
+    [
+        ("edge.example.net:8443", "edge.example.net"),
+        ("2001:db8::1", "[2001:db8::1]"),
+        ("[2001:db8::1]:8", "[2001:db8::1]"),
+    ],
+)
+def test_with_a_server_the_orchestrators_are_configured_and_can_be_drained(server: str, host: str) -> None:
+    values = f"--set=server={server},metallbNamespace=lb,orchestratorConfig.kubernetes.follow_nodes=false"
+    found = {(each["kind"], each["metadata"]["name"]): each for each in objects(values)}
+    config = parse(found["ConfigMap", "orchestrators"]["data"]["orch-3.yaml"].encode(), OrchestratorConfig, "")
+    assert (config.name, config.etcd.endpoints) == ("orch-3", (f"https://{host}:2379",))
+    assert (config.kubernetes.metallb_namespace, config.kubernetes.follow_nodes) == ("lb", False)
+    for workload in (("StatefulSet", "orch"), ("Deployment", "enroller")):
+        assert "emptyDir" not in str(found[workload])
+        assert "DoNotSchedule" not in str(found[workload])
 
 
 def test_the_values_of_an_earlier_release_render_the_same_objects(tmp_path: Path) -> None:

@@ -1,31 +1,43 @@
-"""Installing in a cluster: docs/kubernetes.md typed on a real one."""
+"""Installing in a cluster: docs/kubernetes.md and its manual setup, typed on a real one."""
 
 import asyncio
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from bgplb_lab.control import wait_for
 
-from tests.docs.pages import pages
+from orchestrator.cli.environment import Exit
+from orchestrator.site.join.access import KEYS
+from tests.contract.auth.server import PUBLIC, cluster_server, helm_values
+from tests.contract.auth.test_cluster_join import is_refused
+from tests.contract.auth.test_join import Site
+from tests.contract.store.cluster import EtcdCluster
+from tests.docs.pages import read_page
 from tests.kubernetes.chart import CHART
 from tests.kubernetes.cluster import ControlPlane, Refused
+from tests.kubernetes.pods import Pods
 from tests.leader.model import other
 from tests.pinned import pinned
 from tests.style.sources import REPOSITORY
 from tests.wiring.test_replicas import Orchestrators
 
-PAGE = next(page for page in pages() if page.name == "docs/kubernetes.md")
+PAGE, MANUAL = read_page("docs/kubernetes.md"), read_page("docs/kubernetes-manual.md")
+SYSTEM, NODES = "bgplb-system", "bgplb-nodes"
+RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
 
 
 def test_the_base_is_let_in_with_an_image_of_ones_own(accounts: ControlPlane, tmp_path: Path) -> None:
     """The page's own file, in a folder beside the clone's."""
     (tmp_path / "deploy").symlink_to(REPOSITORY / "deploy")
     (tmp_path / "cluster").mkdir()
-    (file,) = [body for body in PAGE.blocks("yaml") if "resources:" in body]
+    (file,) = [body for body in MANUAL.blocks("yaml") if "resources:" in body]
     (tmp_path / "cluster" / "kustomization.yaml").write_text(file)
     options = ("--server-side", "--force-conflicts", "--dry-run=server", "--output=yaml")
     found = accounts.kubectl("apply", *options, "-k", str(tmp_path / "cluster"))
@@ -94,15 +106,72 @@ def empty(own_kubernetes: ControlPlane) -> ControlPlane:
     return own_kubernetes
 
 
+@pytest.fixture
+def etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
+    with cluster_server(tmp_path / "server") as made:
+        yield made
+
+
+async def until(what: str, condition: Callable[[], object]) -> None:
+    await asyncio.to_thread(wait_for, what, lambda: condition() or None, 90)
+
+
+async def three_steps(cluster: ControlPlane, person: Person, site: Site, pods: Pods) -> None:
+    """The server is real but has no edge agent, and the gateways get certificates but run no agent."""
+    _, install, label = re.findall(r"^ {7}(\S.*)$", PAGE.section("Install").text, re.MULTILINE)
+    printed = await site.run("token create")
+    assert re.sub(r"(server|token)=\S+", lambda found: f"{found[1]}={found[1].upper()}", printed.strip()) == install
+    token, endpoint = helm_values(printed)["token"], site.etcd.endpoints[0]
+    install = f"{printed.strip().replace(PUBLIC, str(site.client))} --set gateways.etcdEndpoints[0]={endpoint}"
+    await asyncio.to_thread(person.type, f"{install}\n{label}")
+    pods.start("deployment/enroller", SYSTEM, "enroller")
+    for node in ("gw-a", "gw-b"):
+        pods.start("daemonset/enrolment", NODES, node, node)
+    await until("the orchestrators' logins", lambda: pods.secret("orchestrator-logins"))
+    pods.start("statefulset/orch", SYSTEM, "orch-1")
+    for node, other_node in (("gw-a", "gw-b"), ("gw-b", "gw-a")):
+        etc = pods.folder / node / "etc/bgplb"
+        await until(f"{node}'s certificate", (etc / "etcd.pem").exists)
+        assert (etc / "ca.pem").read_bytes() == site.ca
+        store = site.store((etc / "etcd.pem").read_text(), (etc / "etcd.key").read_text())
+        assert [await is_refused(store, KEYS.heartbeat("node", name)) for name in (node, other_node)] == [False, True]
+    status = json.loads(await site.run(f"status -o json --config {site.etc}/site/etcd-root.yaml", 1))
+    assert [each["name"] for each in (*status["edges"], *status["gateways"])] == ["server", "gw-a", "gw-b"]
+    assert "kubectl label node gw-a" in await site.run("gateway remove gw-a", Exit.REFUSED)
+    assert "violate" not in cluster.run("label", "--dry-run=server", "namespace", SYSTEM, RESTRICTED).stderr
+
+    secrets = {name: pods.secret(name) for name in ("cluster", "orchestrator-logins")}
+    await asyncio.to_thread(person.type, install.replace("helm install", "helm upgrade") + " --set orchestrators=2")
+    assert {name: pods.secret(name) for name in secrets} == secrets
+    private = [(site.etc / f"site/pki/{name}.key").read_text() for name in ("ca", "root")]
+    assert not [key for key in private for data in secrets.values() if key in data.values()]
+    logs = "".join(pods.log(name) for name in ("enroller", "orch-1", "gw-a"))
+    assert token.split(".")[1] not in logs
+    assert "PRIVATE KEY" not in logs
+    asked = f"auth can-i --as=system:serviceaccount:{SYSTEM}:bgplb-enroller --namespace={SYSTEM}"
+    for call in ("get secret/join-token", "list secrets", "create secrets", "patch eg/other", "delete eg/default"):
+        assert cluster.run(*f"{asked} {call}".split()).stdout.strip() == "no"
+
+    await asyncio.to_thread(person.type, "kubectl delete --timeout=60s eg --all")
+    await asyncio.to_thread(pods.stop)
+    person.type(f"kubectl delete pods --all --force --namespace {NODES}")
+    await asyncio.to_thread(person.type, f"helm uninstall bgplb --namespace {SYSTEM} --no-hooks --wait")
+    assert pods.secret("cluster") == secrets["cluster"]
+    person.type("kubectl label node --all networking.example.net/gateway-")
+
+
 @pytest.mark.timeout(400, func_only=True)
 async def test_the_page_from_nothing_to_a_service_and_back(
-    empty: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    empty: ControlPlane, etcd: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader has no other rights than the page gives it."""
-    person, said = Person(empty, tmp_path / "clone"), ""
+    """First the three steps, then the manual setup. No pod or leader has other rights than the pages give it."""
+    person, said, pods = Person(empty, tmp_path / "clone"), "", Pods(empty, tmp_path / "pods")
+    async with Site(tmp_path / "server", etcd) as site:
+        site.callback(pods.stop)
+        await three_steps(empty, person, site, pods)
     orchestrators = Orchestrators(tmp_path, monkeypatch)
     try:
-        for block in PAGE.blocks("sh"):
+        for block in (*MANUAL.blocks("sh"), *PAGE.blocks("sh")):
             if "kubectl delete service" in block:
                 await fails_over(empty, orchestrators)
             said += await asyncio.to_thread(person.type, block)

@@ -122,7 +122,7 @@ class ClusterMember:
             fresh |= {f"{name}.key": key, f"{name}.pem": certificate}
         if due:
             await self._write(LOGINS, fresh)
-            self._log.info("orchestrators' certificates installed", secret=LOGINS)
+            self._log.info("orchestrators' certificates installed")
 
     async def _create_group(self, manifest: Json) -> None:
         """Create the server's EdgeGateway, unless one of that name exists."""

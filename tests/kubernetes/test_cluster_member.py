@@ -1,0 +1,174 @@
+"""The enroller's dealings with a server: the real API server, join endpoint and etcd, and a clock that tests move."""
+
+import asyncio
+import base64
+import socket
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from structlog.testing import capture_logs
+
+from orchestrator.daemon.clock import BootClock
+from orchestrator.intent.manifests import API_VERSION
+from orchestrator.kube.client import Api
+from orchestrator.kube.enroller import Approver
+from orchestrator.kube.identity import asked_by, new_key
+from orchestrator.site.join import cluster as joining
+from orchestrator.site.join.access import KEYS, Access
+from orchestrator.site.join.client import Client
+from orchestrator.site.join.protocol import Denied, Token, Unreachable
+from orchestrator.store.port import Refused
+from tests.contract.auth.server import cluster_server
+from tests.contract.auth.test_cluster_join import is_refused, new_token
+from tests.contract.auth.test_join import HOST, Site
+from tests.contract.store.cluster import EtcdCluster
+from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.test_enrolment import NODES, ask, conditions
+from tests.kubernetes.test_enrolment import token as pod_login
+
+NAMESPACE = "joining"
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, EtcdCluster]]:
+    etc = tmp_path_factory.mktemp("server")
+    with cluster_server(etc) as etcd:
+        yield etc, etcd
+
+
+class EnoughTries(Exception):
+    pass
+
+
+class ThreeTries(BootClock):
+    """Skips the first two pauses, and ends the caller at the third."""
+
+    pauses = 0
+
+    async def sleep(self, _duration_s: float) -> None:
+        self.pauses += 1
+        if self.pauses == 3:
+            raise EnoughTries
+
+
+class Installed(Site):
+    """A server without a cluster, and the chart's empty Secrets."""
+
+    cluster: ControlPlane
+    api: Api
+
+    def member(self, token: Token | None, days: float = 0, server: Client | None = None) -> joining.ClusterMember:
+        """A newly started enroller, whose clock is `days` ahead."""
+        today = datetime.now(UTC) + timedelta(days=days)
+        return joining.ClusterMember(self.api, NAMESPACE, server or self.client, token, ThreeTries(), lambda: today)
+
+    def logins(self) -> dict[str, str]:
+        data = self.cluster.call("GET", f"/api/v1/namespaces/{NAMESPACE}/secrets/{joining.LOGINS}")[1].get("data", {})
+        return {key: base64.b64decode(value).decode() for key, value in data.items()}
+
+    async def may_lead(self, logins: dict[str, str]) -> bool:
+        return not await is_refused(self.store(logins["orch-2.pem"], logins["orch-2.key"]), KEYS.leader)
+
+
+@pytest.fixture
+async def site(api: ControlPlane, server: tuple[Path, EtcdCluster]) -> AsyncIterator[Installed]:
+    secrets, group = f"/api/v1/namespaces/{NAMESPACE}/secrets", f"/apis/{API_VERSION}/edgegateways/default"
+    api.call("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
+    async with Installed(*server) as made:
+        made.cluster, made.api = api, Api(api.kubeconfig())
+        made.push_async_callback(made.api.close)
+        made.callback(api.call, "DELETE", group)
+        made.callback(api.call, "DELETE", secrets)
+        for name in (joining.IDENTITY, joining.LOGINS):
+            api.call("POST", secrets, {"metadata": {"name": name}})
+        await made.run("cluster remove")
+        yield made
+
+
+async def test_a_failure_to_join_is_logged_once(site: Installed) -> None:
+    good, expired = await new_token(site), await new_token(site, -2)
+    closed = site.enter_context(socket.socket())
+    closed.bind((HOST, 0))
+    for token, client, said in (
+        (None, site.client, "set the chart's value `token`"),
+        (replace(good, secret="0" * 32), site.client, "the token is wrong"),
+        (replace(good, pin="0" * 64), site.client, "another CA"),
+        (expired, site.client, "has expired"),
+        (good, Client(HOST, closed.getsockname()[1]), "Connection refused"),
+    ):
+        with capture_logs() as logs, pytest.raises(EnoughTries):
+            await site.member(token, server=client).run()
+        (line,) = (each for each in logs if each["log_level"] == "error")
+        assert said in line["error"]
+    assert site.logins() == {}
+
+
+async def test_all_goes_on_without_the_token(site: Installed, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object) -> None:
+        raise Refused("etcd is full")
+
+    token = await new_token(site)
+    with monkeypatch.context() as patch, pytest.raises(Unreachable):  # after the server has taken the token
+        patch.setattr(Access, "set_cluster_users", fail)
+        await site.member(token).refresh()
+    await site.run(f"token revoke {token.id}")
+    await site.member(token).refresh()
+    first = site.logins()
+    assert site.cluster.get("eg", "default")["spec"]["nodeSelector"] == {"networking.example.net/gateway": "true"}
+    site.cluster.kubectl("delete", "eg", "default")
+    await site.member(None, days=44).refresh()
+    assert site.logins() == first
+    await site.member(token, days=46).refresh()
+    renewed = site.logins()
+    assert {name for name in first if first[name] != renewed[name]} == {"orch-1.pem", "orch-2.pem", "orch-3.pem"}
+    assert (await site.may_lead(first), await site.may_lead(renewed)) == (True, True)
+    assert site.cluster.run("get", "eg", "default").returncode != 0, "the operator has deleted it"
+
+
+async def test_a_removed_cluster_returns_only_with_a_new_token_and_new_keys(site: Installed) -> None:
+    token, spare = await new_token(site), await new_token(site)
+    await site.member(token).refresh()
+    old = site.logins()
+    await site.member(spare).refresh()
+    assert site.logins() == old
+    await site.run("cluster remove")
+    for stale, said in ((token, "was removed"), (spare, "is revoked")):
+        with pytest.raises(Denied, match=said):
+            await site.member(stale).refresh()
+    await site.member(await new_token(site)).refresh()
+    new = site.logins()
+    assert (await site.may_lead(old), await site.may_lead(new)) == (False, True)
+    assert new["orch-2.key"] != old["orch-2.key"]
+    key = new_key()
+    chain = await site.member(None).issue("gw-a", x509.load_pem_x509_csr(asked_by("gw-a", key)))
+    assert not await is_refused(site.store(chain.decode(), key.decode()), KEYS.heartbeat("node", "gw-a"))
+
+
+async def test_only_a_nodes_newest_request_is_issued(accounts: ControlPlane) -> None:
+    """An earlier one has the key from before the node was reinstalled."""
+    issued, login, api = list[str](), pod_login(accounts, "reinstalled"), Api(accounts.kubeconfig())
+
+    async def issue(node: str, _csr: x509.CertificateSigningRequest) -> bytes:
+        issued.append(node)
+        return accounts.ca.read_bytes()
+
+    ask(accounts, "older", "reinstalled", login)
+    await asyncio.sleep(1)  # the resolution of creationTimestamp
+    ask(accounts, "newer", "reinstalled", login)
+    peer = {"apiVersion": API_VERSION, "kind": "TunnelPeer", "metadata": {"name": "reinstalled"}}
+    accounts.apply(peer | {"spec": {"gatewayRef": "group", "nodeName": "reinstalled"}})
+    task = asyncio.create_task(Approver(api, BootClock(), issue, NODES).run())
+    try:
+        async with asyncio.timeout(60):
+            while not all(said := [conditions(accounts, name) for name in ("older", "newer")]):
+                await asyncio.sleep(0.2)
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+        await api.close()
+        accounts.kubectl("delete", "tp/reinstalled", "csr/older", "csr/newer", "node/reinstalled")
+    assert ([each["type"] for (each,) in said], set(issued)) == (["Denied", "Approved"], {"reinstalled"})
