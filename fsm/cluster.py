@@ -61,11 +61,17 @@ def impairments(
                 continue  # it serves nothing, whatever it reaches
             worse = _lost(own, other, reports[other], addresses)
             # A broken overlay cuts both ways: each of two gateways may miss the other's pods, and one reports it first.
-            if len(worse) > len(_lost(_at_worst(reports[other], pods), name, own, addresses)):
+            better = _lost(_at_worst(reports[other], pods), name, own, addresses)
+            if _severity(worse, other) > _severity(better, name):
                 lost |= worse
         if lost:
             found.append(f"it cannot reach the pods on {few({node for node, _ in lost})}")
     return tuple(found)
+
+
+def _severity(lost: set[Path], witness: str) -> tuple[int, int]:
+    """Return a sort key for lost paths. Those to third nodes break a tie: they show whose side is broken."""
+    return len(lost), sum(node != witness for node, _ in lost)
 
 
 def _at_worst(report: ClusterReport, pods: Iterable[PodTarget]) -> ClusterReport:

@@ -1,13 +1,16 @@
-"""How a gateway keeps its marks apart from a CNI plugin's, and what a change of the probed pods costs it."""
+"""How a gateway keeps its marks apart from a CNI plugin's, and how its Kubernetes checks fit into the agent."""
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from dataplane.model import Link
-from fsm.records.cluster import PodTarget
+from dataplane.probe.pods import PodProbe
+from fsm.records.cluster import ClusterReport, PodTarget
 from orchestrator.agents.node import marks
+from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.path import layout
 from tests.agents.fakes import base, eventually
 from tests.agents.node_world import NodeWorld, gateway
@@ -73,3 +76,17 @@ async def test_other_pods_cause_no_write_to_disk_and_no_reconcile_pass(tmp_path:
         agent.shell.wake.clear()
         world.tell(base=replace(BASE, pods=(PodTarget("10.244.1.5", "worker"),)))
         assert agent.state is before and not agent.shell.wake.is_set()
+
+
+async def test_the_report_follows_kube_proxy_and_the_gateway_keeps_its_own_readiness(tmp_path: Path) -> None:
+    world, kube_proxy = NodeWorld(tmp_path), SimpleNamespace(synced=lambda _: False)
+    async with gateway(world) as agent:
+        shell = agent.shell
+        shell.duties += (ClusterChecks(shell, kube_proxy, PodProbe(shell.clock), agent.report),)  # type: ignore[arg-type]
+        world.tell(base=replace(BASE, pods=()))
+        await eventually(lambda: (r := world.seen()) and r.cluster == ClusterReport(False), "not synced")
+        assert faults(world) == ["kube-proxy"]
+        kube_proxy.synced = lambda _: True
+        shell.wake.set()
+        await eventually(lambda: (r := world.seen()) and r.cluster == ClusterReport(True), "synced")
+        assert faults(world) == []

@@ -36,6 +36,7 @@ CASES = {
     "also with a pod that never answered it": ((W,), reports(missed=(W,), expected=False), reports(W), "worker"),
     "the only pod is on the other gateway": ((B,), reports(missed=(B,)), reports(B), "gw-b"),
     "pods are everywhere": ((A, B, W), reports(A, missed=(B, W)), reports(B, W, missed=(A,)), "gw-b, worker"),
+    "only it misses a third node": ((A, W), reports(A, missed=(W,)), reports(W, missed=(A,)), "worker"),
     "each misses the other's pod": ((A, B), reports(A, missed=(B,)), reports(B, missed=(A,)), ""),
     "one of them says so first": ((A, B), reports(A, missed=(B,)), reports(B), ""),
     "a policy lets only the pod's node ping it": ((B,), reports(missed=(B,), expected=False), reports(B), ""),

@@ -1,0 +1,69 @@
+"""From a Service's EndpointSlice to the gateways' probes, and from their results to a move, on a real API server."""
+
+import asyncio
+import json
+from collections.abc import Iterator
+
+import pytest
+
+from fsm.records import AgentBase, NodeReport
+from fsm.records.cluster import ClusterReport, PodTarget
+from orchestrator.kube import node_lifecycle
+from orchestrator.kube.resources import PEERS
+from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.kubectl import OURS, Operator
+from tests.kubernetes.test_controller import asked
+from tests.kubernetes.test_existing_cluster import nodes, operator, owned_by  # noqa: F401 - fixtures
+from tests.leader.model import KEYS, other
+
+POD = "10.244.3.5"
+
+
+@pytest.fixture
+def cluster(nodes: ControlPlane) -> Iterator[ControlPlane]:  # noqa: F811
+    """Two Nodes, and one ready and one unready pod of the Service `shop` on a third."""
+    labels = {"kubernetes.io/service-name": "shop"}
+    endpoints = [
+        {"addresses": [address], "nodeName": "worker", "conditions": {"ready": ready}}
+        for address, ready in ((POD, True), ("10.244.3.6", False))
+    ]
+    nodes.apply(
+        {
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "metadata": {"name": "probed", "namespace": OURS.namespace, "labels": labels},
+            "addressType": "IPv4",
+            "ports": [{"name": "dns", "protocol": "UDP", "port": 53}, {"name": "web", "port": 8080}],
+            "endpoints": endpoints,
+        }
+    )
+    yield nodes
+    nodes.kubectl("delete", "endpointslice", "probed", "-n", OURS.namespace, "--ignore-not-found")
+
+
+async def test_the_pool_leaves_a_gateway_that_misses_the_pods_and_returns_as_a_last_resort(
+    cluster: ControlPlane,
+    operator: Operator,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    orchestrators, world = operator.orchestrators, operator.orchestrators.world
+
+    def probed() -> object:
+        return world.read(KEYS.desired("node", "gw-a", "group", "group"), AgentBase).pods
+
+    monkeypatch.setattr(node_lifecycle, "SAMPLE_EVERY_S", 0.0)
+    await operator.serving()
+    await operator.serve("192.0.2.10")
+    await orchestrators.until(lambda: probed() == (PodTarget(POD, "worker", 8080),), "the gateways know the pod")
+    first = orchestrators.state()[1] or ""
+    second = other(first)
+    for name, found in ((first, ClusterReport(True, missed=(POD,))), (second, ClusterReport(True, reached=(POD,)))):
+        world.lan[name] = NodeReport(f"i-{name}", True, cluster=found)
+    await owned_by(operator, second)
+    await operator.until(PEERS, first, lambda found: "cannot reach the pods on worker" in str(found), "the cause")
+    assert "FailureDetected" not in json.dumps(await asked(operator, {"cmd": "dump", "history": 100}))
+    world.power_cut(second)
+    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", first), "it has failed over")
+    local = json.dumps({"spec": {"externalTrafficPolicy": "Local"}})
+    await asyncio.to_thread(cluster.kubectl, "patch", "service", "shop", "-n", OURS.namespace, "-p", local)
+    await orchestrators.until(lambda: probed() == (), "a Local Service's pods are not probed")
