@@ -17,10 +17,13 @@ from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.wireguard.kernel import KernelWireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
+from orchestrator.agents.node.marks import with_mask
+from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.path.filters import closed_ports
 from orchestrator.agents.path.layout import Port
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Agent, Etcd
+from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, fail, skipped, warn
 
 ETCD_PEER_PORT = 2380
@@ -62,6 +65,8 @@ async def check_unreadable_rules(config: Agent, namespace: str | None = None) ->
         text = "iptables-legacy is in use: a rule of it that blocks pools is found only under traffic"
         found.append(warn("firewall", text, "compare 'iptables-legacy -S' with docs/firewall.md"))
     if isinstance(config, NodeAgentConfig):
+        with suppress(StateFileError):  # the agent reports a damaged file
+            config = with_mask(config, load(config.state_dir / NODE_STATE, NodeState, NodeState()).mask)
         mask, device = config.marks.mask, f"{config.wireguard.interface_prefix}e0"
         fix = f"if probes fail, remove the bits {mask:#x} from its --nfmask; otherwise it is harmless"
         with suppress(DataplaneError):  # other checks report a missing nft

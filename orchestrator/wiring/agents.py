@@ -49,7 +49,7 @@ from orchestrator.agents.node.egress_state import EgressState
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.session_addresses import SessionAddresses
 from orchestrator.agents.node.standby import StandbyQuery
-from orchestrator.agents.node.state import NodeState
+from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.path import layout
 from orchestrator.agents.path.controller import ForwardPath
 from orchestrator.agents.path.inspector import Inspector
@@ -81,7 +81,7 @@ from orchestrator.store.registration import Registration
 from orchestrator.wiring.agent_socket import agent_socket
 from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
 
-EDGE_STATE, NODE_STATE, EGRESS_STATE = "edge.json", "node.json", "egress.json"
+EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
 CERTIFICATE_POLL_S = 0.25
 BIRD_TIMEOUT_S = 1.0
 BEGUN_ANEW = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"

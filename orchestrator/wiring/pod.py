@@ -118,9 +118,8 @@ def _reap() -> Iterator[tuple[int, int]]:
 
 def _was_removed(config: NodeAgentConfig, since: float) -> bool:
     """Whether the leader took the gateway out of its last group after the Unix time `since`."""
-    from orchestrator.agents.node.state import NodeState
+    from orchestrator.agents.node.state import NODE_STATE, NodeState
     from orchestrator.daemon.state_file import StateFileError, load
-    from orchestrator.wiring.agents import NODE_STATE
 
     path = config.state_dir / NODE_STATE
     try:

@@ -21,6 +21,9 @@ MARK_RULE, SOURCE_RULE = 10077, 10078
 """Priorities of the return path rules: first by connection mark, which identifies the edge, then by source address."""
 
 
+NODE_STATE = "node.json"
+"""The file of `NodeState` in the state directory."""
+
 LEADS_SOMEWHERE = 8
 """Minimum prefix length of a route to a service. Shorter routes, such as the default, lead to the internet."""
 
