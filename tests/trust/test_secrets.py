@@ -70,8 +70,10 @@ gateways: [{name: gw-a, address: 192.0.2.2}, {name: gw-b, address: 192.0.2.3}]
 manifests: ../manifests
 """
 """None of our machines has such an address: who joins is refused, after his file was read."""
-ENROLMENT = ("etcd enroller", "node-agent enrol")
-"""They need a cluster, and are looked behind in `tests/kubernetes/test_enrolment.py`."""
+ENROLMENT = ("etcd enroller", "node-agent enrol", "cluster enroller", "cluster remove")
+"""They need a cluster, and are looked behind in `tests/kubernetes`: `test_enrolment.py` and `test_install.py`."""
+IN_PODS = tuple(f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge"))
+"""`run` and `purge` are looked behind in `tests/wiring/test_pod.py`; the others read no key of bgplb's."""
 HOST_SETUP = (
     "init",
     "join",
@@ -370,7 +372,7 @@ def test_no_secret_comes_out(scene: Scene) -> None:
 
 def test_every_command_is_looked_behind() -> None:
     """A new one has to be put into COMMANDS; the lab's own are looked behind in `tests/lab/test_lab_secrets.py`."""
-    assert {*COMMANDS, *ENROLMENT, *HOST_SETUP, *DAEMONS, *(f"{role} cleanup" for role in AGENTS)} == OTHERS
+    assert {*COMMANDS, *ENROLMENT, *IN_PODS, *HOST_SETUP, *DAEMONS, *(f"{role} cleanup" for role in AGENTS)} == OTHERS
 
 
 @pytest.mark.chaos

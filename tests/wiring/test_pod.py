@@ -103,7 +103,10 @@ def test_from_the_first_start_to_the_uninstallation(box: Box, node: NodeFiles) -
     assert files(node) >= {"wireguard.key", *CERTIFICATES}, "an update keeps them"
     assert sysctls(box) != before
 
-    assert container(box, node, "+net_admin", "purge").end() == 0
+    keys = [(node.state / "wireguard.key").read_text().strip(), (node.certificates / "etcd.key").read_text().split()[4]]
+    cleanup = container(box, node, "+net_admin", "purge")
+    assert cleanup.end() == 0
+    assert not [key for key in keys if key in pod.log.read_text() + cleanup.log.read_text()]
     assert (ours(box), files(node), sysctls(box)) == ({}, set(), before)
 
 
