@@ -17,6 +17,7 @@ ONE = [
         for field, entry, error in (
             ("portMappings", "to: 192.0.2.200", "to: value '192.0.2.200': must be an address within"),
             ("portMappings", "to: 192.0.2.1, endPort: 79", "endPort: value '79': must be at least port"),
+            ("sharedPorts", "endPort: 79", "endPort: value '79': must be at least port"),
             ("forwards", "address: 192.0.2.200", "address: value '192.0.2.200': must be an address within"),
             ("forwards", "address: 192.0.2.1, to: 127.0.0.1", "to: value '127.0.0.1': must be a unicast"),
             ("forwards", "address: 192.0.2.1, to: 'fd00::1'", "to: value 'fd00::1': must be of the same IP version"),

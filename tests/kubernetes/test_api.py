@@ -141,6 +141,7 @@ LEFT_OUT = "  excluded: [192.0.2.1]\n  reservations: [{address: 192.0.2.2, names
 CHECKED = "  healthCheck: {address: 192.0.2.10, port: 80, path: /}\n"
 PORTS = """\
   portMappings: [{protocol: UDP, port: 53, to: 192.0.2.10}]
+  sharedPorts: [{protocol: UDP, port: 53}]
   forwards: [{address: 192.0.2.10, protocol: UDP, port: 53}]
 """
 WHOLE = BOTH + f"    namespaceSelectors: {SELECTORS}\n    serviceSelectors: {SELECTORS}\n{LEFT_OUT}{CHECKED}{PORTS}"
