@@ -70,18 +70,23 @@ def _command(program: Program, arguments: Sequence[str], namespace: str | None) 
 
 
 async def run(
-    program: Program, *arguments: str, stdin: str = "", namespace: str | None = None, deadline_s: float = 5.0
+    program: Program,
+    *arguments: str,
+    stdin: str = "",
+    namespace: str | None = None,
+    deadline_s: float = 5.0,
+    warnings: bool = False,
 ) -> str:
-    """Run a program and return its standard output.
+    """Run a program and return its standard output, followed by its standard error if `warnings` is set.
 
     Raises KernelRefused with its standard error if it fails, KernelTimeout after killing it at the deadline, and
     ProgramMissing if it is not installed.
     """
     what = " ".join([program, *arguments])
-    return await aside(_run(_command(program, arguments, namespace), what, stdin.encode(), deadline_s))
+    return await aside(_run(_command(program, arguments, namespace), what, stdin.encode(), deadline_s, warnings))
 
 
-async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float) -> str:
+async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, warnings: bool) -> str:
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.PIPE,
@@ -101,7 +106,7 @@ async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float) -
             await process.wait()
     if process.returncode != 0:
         raise KernelRefused(0, what, error_output.decode(errors="replace").strip() or f"exit {process.returncode}")
-    return output.decode()
+    return (output + error_output if warnings else output).decode()
 
 
 async def start_child(program: Program, environment: Mapping[str, str]) -> asyncio.subprocess.Process:

@@ -107,7 +107,7 @@ class Handshakes:
     async def listing(self) -> str:
         """The host's whole rule set, in the form that `dataplane.nft.listing` parses."""
         options = "--handle", "--stateless", "--terse"
-        return await run("nft", *options, "list", "ruleset", namespace=self._namespace, deadline_s=30.0)
+        return await run("nft", *options, "list", "ruleset", namespace=self._namespace, deadline_s=30.0, warnings=True)
 
     async def services(self, version: int) -> list[tuple[str, int]]:
         """Return (address, port) of services that got a SYN in the last 15 s and had replied in the hour before."""

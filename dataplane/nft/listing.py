@@ -1,7 +1,8 @@
 """A parser for the filter chains in the output of ``nft --handle --stateless --terse list ruleset``. Pure.
 
-The text form is used because only there does nft translate the matches that iptables-nft wrote; JSON has just their
-names. A rule is parsed up to the first expression that is not understood, and is then marked `opaque`.
+Its warnings may follow. The text form is used because only there does nft translate the matches that iptables-nft
+wrote; JSON has just their names. A rule is parsed up to the first expression that is not understood, and is then marked
+`opaque`.
 """
 
 import re
@@ -17,6 +18,9 @@ _NO_EFFECT = re.compile(
     r'\bcomment ".*"|/\*.*?\*/|\bxt match "?comment"?|(?<!\S)counter(?: name "[^"]*"| packets \d+ bytes \d+)?(?!\S)'
     r'|(?<!\S)log(?: prefix "[^"]*"| (?:level|group|flags) \w+)*(?!\S)'
 )
+_NO_EXTENSION = re.compile(r"^XT match (?!comment )\S+ not found", re.MULTILINE)
+"""nft's warning if iptables' extensions are not installed. It then lists such a match as a mere gap in the rule."""
+_GAP = re.compile(r"(?<=[\t ]) (?=\S)")
 _KEYS = re.compile(
     r"[io]if(name)?|meta (l4proto|nfproto)|ip protocol|ip6 nexthdr|ip6? [sd]addr|(tcp|udp|th) [sd]port"
     r"|ct (state|status|direction)|icmp(v6)? type"
@@ -76,6 +80,8 @@ class Chain:
 
 def base_chains(listing: str) -> tuple[Chain, ...]:
     """Parse `nft list ruleset` output and return the active IP filter base chains outside bgplb's own tables."""
+    if _NO_EXTENSION.search(listing):
+        listing = _GAP.sub("xt match unknown ", listing)
     found: list[Chain] = []
     siblings: dict[str, Chain] = {}
     family, table, active, chain = "", "", False, None

@@ -25,6 +25,7 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 DEBIAN = (
     *("base-files", f"python{PYTHON}-minimal", f"libpython{PYTHON}-stdlib", "libstdc++6"),
     *("bird2", "nftables", "iproute2", "wireguard-go"),
+    "iptables",  # nft needs its extensions to list the matches of rules that iptables wrote
     "netbase",  # nft reads and prints protocol names by /etc/protocols
 )
 """Debian packages to include, along with their dependencies."""

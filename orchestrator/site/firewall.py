@@ -67,7 +67,7 @@ _RELOAD = Rule("firewall-cmd", ("--reload",), ("--reload",))
 async def listing(namespace: str | None = None) -> str:
     """Return the host's rule set. Raises DataplaneError."""
     options = "--handle", "--stateless", "--terse"
-    return await run("nft", *options, "list", "ruleset", namespace=namespace, deadline_s=_TIMEOUT_S)
+    return await run("nft", *options, "list", "ruleset", namespace=namespace, deadline_s=_TIMEOUT_S, warnings=True)
 
 
 def needed(ruleset: str, openings: Sequence[Opening], *, forwarding: bool = True) -> list[Rule]:

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from dataplane.host import programs
 from dataplane.host.namespace import entered
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.path.layout import Layout
@@ -152,6 +153,15 @@ async def test_counters_find_iptables_legacy_also_after_a_flush(site):
     assert "iptables-legacy" in fault.detail
     site.run("edge", fault.fix)
     assert await site.faults("edge", site.connect, 1) == ()
+
+
+async def test_a_match_that_nft_cannot_list_does_not_make_a_rule_unconditional(site, monkeypatch):
+    """kube-proxy writes such a rule from its container, also on nodes without iptables' extensions."""
+    site.run("gateway", "iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP")
+    monkeypatch.setitem(programs._ENVIRONMENT, "XTABLES_LIBDIR", "/nonexistent")
+    assert await site.faults("gateway", site.connect) == ()
+    site.run("gateway", "iptables-nft -A FORWARD -j DROP")
+    assert summary(await site.faults("gateway", site.connect)) == [("dropped", ("0.0.0.0/0",), True)]
 
 
 async def test_one_blocked_prefix_among_a_thousand_is_named_alone(site):
