@@ -26,7 +26,8 @@ from orchestrator.kube.identity import (
 )
 
 ASK_EVERY_S = 2.0
-LOOK_EVERY_S = 3600.0
+LOOK_EVERY_S = 10.0
+"""Short, because an ending gateway pod removes the certificate, also if the node is labelled again at once."""
 LONGEST_WAIT_S = 60.0
 END = b"-----END CERTIFICATE-----\n"
 
