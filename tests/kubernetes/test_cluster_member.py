@@ -171,4 +171,4 @@ async def test_only_a_nodes_newest_request_is_issued(accounts: ControlPlane) -> 
         await asyncio.wait([task])
         await api.close()
         accounts.kubectl("delete", "tp/reinstalled", "csr/older", "csr/newer", "node/reinstalled")
-    assert ([each["type"] for (each,) in said], set(issued)) == (["Denied", "Approved"], {"reinstalled"})
+    assert ([each["type"] for (each,) in said], issued.count("reinstalled")) == (["Denied", "Approved"], 1)

@@ -157,6 +157,7 @@ async def three_steps(cluster: ControlPlane, person: Person, site: Site, pods: P
     person.type(f"kubectl delete pods --all --force --namespace {NODES}")
     await asyncio.to_thread(person.type, f"helm uninstall bgplb --namespace {SYSTEM} --no-hooks --wait")
     assert pods.secret("cluster") == secrets["cluster"]
+    await site.run("cluster remove")
     person.type("kubectl label node --all networking.example.net/gateway-")
 
 
