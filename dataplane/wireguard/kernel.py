@@ -1,6 +1,7 @@
 """The kernel WireGuard backend, over generic netlink.
 
-All updates of one call are sent in one message, so the kernel applies them under one lock, as wireguard-go does.
+All updates of one call are sent in one message, so the kernel applies them under one lock, as wireguard-go does. Only
+a list of prefixes that exceeds a netlink attribute continues in further messages.
 """
 
 import asyncio
@@ -27,6 +28,8 @@ from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
 from dataplane.wireguard.resolver import resolved
 
 _DEADLINE_S = 2.0
+_PREFIXES_PER_MESSAGE = 1000
+"""An attribute holds 64 KiB, and an IPv6 prefix takes 40 bytes."""
 
 
 async def kernel_has_wireguard(netlink: Netlink, probe_name: str) -> bool:
@@ -113,10 +116,10 @@ class KernelWireGuard:
         return DeviceState(listen_port, peers, public_key)
 
     async def update(self, name: str, peers: Sequence[PeerUpdate]) -> None:
-        if not peers:
-            return
-        specs = [_peer_spec(await resolved(update, self._deadline_s)) for update in peers]
+        for updates in _messages([await resolved(update, self._deadline_s) for update in peers]):
+            await self._set_peers(name, [_peer_spec(update) for update in updates])
 
+    async def _set_peers(self, name: str, specs: list[dict[str, object]]) -> None:
         def attributes(wireguard: Any) -> list[list[object]]:
             parts = wgmsg()
             for spec in specs:
@@ -192,8 +195,27 @@ async def _create(netlink: Netlink, name: str) -> None:
         ) from error
 
 
+def _messages(updates: Sequence[PeerUpdate]) -> list[list[PeerUpdate]]:
+    """Group updates into messages, in order. An update that does not fit is continued by additions to its peer."""
+    messages: list[list[PeerUpdate]] = []
+    room = 0
+    for update in updates:
+        public_key_bytes(update.public_key)  # reject a bad key before any message is sent
+        prefixes = sorted(update.add_allowed_ips | (update.replace_allowed_ips or frozenset()))
+        part = replace(update, replace_allowed_ips=None if update.replace_allowed_ips is None else frozenset())
+        for start in range(0, len(prefixes) or 1, _PREFIXES_PER_MESSAGE):
+            chunk = frozenset(prefixes[start : start + _PREFIXES_PER_MESSAGE])
+            size = len(chunk) + 3  # a peer's own attributes take as much as three prefixes
+            if size > room:
+                messages.append([])
+                room = _PREFIXES_PER_MESSAGE + 3
+            messages[-1].append(replace(part, add_allowed_ips=chunk))
+            room -= size
+            part = PeerUpdate(update.public_key)
+    return messages
+
+
 def _peer_spec(update: PeerUpdate) -> dict[str, object]:
-    public_key_bytes(update.public_key)
     if update.remove:
         return {"public_key": update.public_key, "remove": True}
     prefixes = update.add_allowed_ips | (update.replace_allowed_ips or frozenset())

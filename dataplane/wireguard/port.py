@@ -74,7 +74,7 @@ class WireGuard(Protocol):
         ...
 
     async def update(self, name: str, peers: Sequence[PeerUpdate]) -> None:
-        """Apply peer updates to device `name` in order, in one request, after resolving endpoint host names once."""
+        """Apply peer updates to device `name` in order, after resolving endpoint host names once."""
         ...
 
     async def close(self) -> None:

@@ -23,7 +23,7 @@ JOBS: dict[str, tuple[str, ...]] = {
     "kube-proxy": ("tests/vm/kube_proxy.py",),
 }
 """Name to the tests that belong to it. `failover.py` is no name that pytest finds by itself: it is for in here only."""
-LEAST = {"wireguard": 17, "both-backends": 4, "answers": 4, "failover": 3, "kube-proxy": 1}
+LEAST = {"wireguard": 18, "both-backends": 4, "answers": 4, "failover": 3, "kube-proxy": 1}
 """How many tests each job has at least: one that vanished must not pass for one that went well."""
 TIMEOUT_S = "600"
 """Of one test: under emulation all is some ten times slower."""

@@ -110,6 +110,19 @@ async def test_an_ipv6_prefix_moves_to_the_peer_that_it_is_added_to(subject: Sub
     assert peers[parking].allowed_ips == {POOL, "2001:db8:2::/64"}
 
 
+async def test_more_prefixes_than_a_netlink_attribute_holds_move_and_are_replaced(
+    subject: Subject, device: str
+) -> None:
+    gateway, parking = parking_key(), parking_key()
+    ipv4 = frozenset(f"198.18.{number // 256}.{number % 256}/32" for number in range(1200))
+    ipv6 = frozenset(f"2001:db8:{number + 1:x}::/48" for number in range(1200))
+    await subject.wireguard.update(device, [PeerUpdate(parking, frozenset({POOL})), PeerUpdate(gateway, ipv4 | ipv6)])
+    assert (await subject.wireguard.read(device)).peers[gateway].allowed_ips == ipv4 | ipv6
+    await subject.wireguard.update(device, [PeerUpdate(parking, replace_allowed_ips=ipv6)])
+    peers = (await subject.wireguard.read(device)).peers
+    assert (peers[gateway].allowed_ips, peers[parking].allowed_ips) == (ipv4, ipv6)
+
+
 async def test_making_it_again_keeps_peers_and_takes_new_values(subject: Subject, device: str, key_file: Path) -> None:
     key = parking_key()
     await subject.wireguard.update(device, [PeerUpdate(key, frozenset({POOL}), endpoint="203.0.113.9:4000")])
