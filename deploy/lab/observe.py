@@ -19,6 +19,8 @@ from birdctl.render import SIGNAL_TABLE
 from fsm.events import PoolEvent
 
 HISTORY = 60
+POD_RUN_FOLDER = "/dev/shm/run"  # noqa: S108
+"""Where an orchestrator pod has its socket if the cluster has joined a server."""
 ALIAS = "bgplb:"
 FOREIGN_PRIORITY = 10085
 FOREIGN_TABLE = "bgplb_other"
@@ -33,7 +35,8 @@ def replica(lab: Lab, request: dict[str, Any]) -> dict[str, Any]:
         path = f"/run/bgplb/{name}.sock"
         found = f"/proc/{running[name]}/root{path}" if name in running else None
         if nodes := lab.topology.kubelets:
-            found = next(filter(None, (lab.socket_in(node, path) for node in nodes)), None)
+            places = (path, f"{POD_RUN_FOLDER}/{name}.sock")
+            found = next(filter(None, (lab.socket_in(node, place) for place in places for node in nodes)), None)
         if found is None:
             errors.append(f"{name} is off")
             continue

@@ -79,7 +79,7 @@ def test_a_machine_is_given_its_own_log_in_at_the_cluster_and_no_other() -> None
     assert {name for name, files in dealt.items() if not files} == {*CLUSTER.having(Role.FABRIC, Role.ETCD, Role.EDGE,
         Role.NAT_BOX, Role.TRANSIT, Role.CLIENT)}  # fmt: skip
     users = {name: {path for path in files if path.endswith(".key")} for name, files in dealt.items()}
-    assert users["gw-a"] == {"kube-proxy.key"}
+    assert users["gw-a"] == {"kube-proxy.key", "kubelet.key"}
     assert users["orch-1"] == {"orchestrator.key"}
     keys = [text for files in dealt.values() for path, text in files.items() if path.endswith(".key")]
     assert len(keys) == len({*keys})

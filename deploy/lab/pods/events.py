@@ -93,9 +93,10 @@ def sources(lab: Lab) -> list[str]:
 def drain_owner(lab: Lab) -> Cost:
     """Drain the owner's Node with kubectl, and uncordon it once the pool has left."""
     owner, standby = settled(lab)
+    manual_setup = ("--delete-emptydir-data",) if lab.topology.members else ()
 
     def event() -> None:
-        kubectl.kubectl(lab, "drain", owner, "--ignore-daemonsets")
+        kubectl.kubectl(lab, "drain", owner, "--ignore-daemonsets", *manual_setup)
         observe.wait_settled(lab, SETTLE_S, standby, with_standby=False)
         kubectl.kubectl(lab, "uncordon", owner)
         chart.rolled_out(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
@@ -160,6 +161,7 @@ def uninstall(lab: Lab) -> list[str]:
     kubectl.kubectl(lab, "delete", "services", "--all", f"--namespace={cluster.NAMESPACE}")
     kubectl.kubectl(lab, "wait", "--for=jsonpath={.status.addressesUsed}=0", f"eippool/{lab.topology.pool}")
     kubectl.kubectl(lab, "delete", "eippools", "--all")
+    kubectl.kubectl(lab, "delete", "edgegateways", "--all")
     chart.helm(lab, "uninstall", "bgplb", "--wait")
     (worker,) = lab.topology.having(Role.WORKER)
     untouched = _sysctls(lab, worker)
@@ -175,10 +177,9 @@ def _sysctls(lab: Lab, node: str) -> set[str]:
 def _traces(lab: Lab, node: str) -> list[str]:
     found = lab.inside(node, "find", "/etc/bgplb", "/var/lib/bgplb", "-mindepth", "1").splitlines()
     found += lab.inside(node, "find", "/run", "-maxdepth", "2", "-name", "bgplb*").splitlines()
-    for listing in (("ip", "-oneline", "link"), ("nft", "list", "tables"), ("ps", "-eo", "args")):
-        found += [
-            line[:120] for line in lab.inside(node, *listing).splitlines() if "bgplb" in line and "lab" not in line
-        ]
+    for listing in (("ip", "-oneline", "link"), ("nft", "list", "tables")):
+        found += [line for line in lab.inside(node, *listing).splitlines() if "bgplb" in line]
+    found += sorted({"bgplb", "bird", "wireguard-go"}.intersection(lab.inside(node, "ps", "-eo", "comm").split()))
     for family in ("-4", "-6"):
         found += lab.inside(node, "ip", family, "route", "show", "table", "all", "proto", "77").splitlines()
     found += [line for line in lab.inside(node, "ip", "address").splitlines() if "200/" in line]
