@@ -3,6 +3,7 @@
 import os
 from dataclasses import replace
 
+import pytest
 from bgplb_lab import demo, kubectl, minimal, observe, standard, verify
 from bgplb_lab.addresses import SERVICES
 from bgplb_lab.faults import catalog as faults
@@ -13,6 +14,7 @@ from tests.lab.standing import standing
 from tests.vm.failover import PATIENCE_S, keep_logs, patient
 
 
+@pytest.mark.system
 def test_the_verification_table_with_ipvs() -> None:
     options = standard.Options(profile=Profile.WAN, kubernetes=True, proxy_mode=ProxyMode.IPVS)
     found = minimal.alone(standard.topology(options))

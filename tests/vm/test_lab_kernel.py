@@ -1,10 +1,13 @@
 """Kernel WireGuard and kube-proxy's IPVS mode, in the lab's own kernel (User-Mode Linux)."""
 
+import os
 import sys
+from pathlib import Path
 
 import pytest
-from bgplb_lab import usermode
+from bgplb_lab import cluster, usermode
 
+from tests.pinned import pinned
 from tests.vm.conftest import assert_passed, read
 from tests.vm.inside import RESULTS
 
@@ -17,5 +20,17 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
 def test_the_job_passes_with_kernel_wireguard(job: str) -> None:
     record = RESULTS / f"{job}.xml"
     record.unlink(missing_ok=True)
-    assert usermode.run((sys.executable, "-m", "tests.vm.inside", job), RESULTS, print, WITHIN_S) == 0
+    for name in cluster.PINNED if job == "kube-proxy" else ():
+        pinned(name)  # the guest has no network
+    cache = f"XDG_CACHE_HOME={os.environ.get('XDG_CACHE_HOME') or Path.home() / '.cache'}"
+    assert (
+        usermode.run(
+            ("env", cache, sys.executable, "-m", "tests.vm.inside", job),
+            RESULTS,
+            print,
+            WITHIN_S,
+            real_time=job == "kube-proxy",
+        )
+        == 0
+    )
     assert_passed(job, read(record))
