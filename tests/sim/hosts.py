@@ -114,7 +114,7 @@ class Host:
 
     def _ended(self, error: Exception) -> None:
         try:
-            process._ended(error)
+            process.ended(error)
         except Exception as unknown:  # noqa: BLE001
             self.world.found(f"crash: {self.name}: {unknown!r}")
 

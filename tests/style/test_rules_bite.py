@@ -75,7 +75,7 @@ def test_allowed_call_is_not_found(path: str, text: str) -> None:
     "text",
     [
         "import subprocess\nsubprocess.run(['curl', '-L'])\n",
-        "import asyncio\nx = asyncio.create_subprocess_exec('bird', '-f')\n",
+        "import asyncio\nx = asyncio.create_subprocess_exec('keepalived', '-n')\n",
         "from asyncio import create_subprocess_exec as go\nx = go('bash')\n",
         "import subprocess\ndef f(argv):\n    subprocess.Popen(argv)\n",
         "import subprocess\nPROGRAMS = ('ip',)\ndef f(argv):\n    subprocess.Popen(argv)\n",
