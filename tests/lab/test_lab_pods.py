@@ -5,14 +5,16 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
-from bgplb_lab import addresses, demo, kubectl, observe, verify
+from bgplb_lab import addresses, cluster, configs, demo, kubectl, observe, verify
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import ProxyMode
 
-from tests.lab.rented_server import RentedServerLab
+from fsm.cluster import NO_KUBE_PROXY
+from tests.lab.rented_server import SITE, RentedServerLab
 from tests.lab.standing import need_machine, or_skip, standing
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
@@ -62,12 +64,34 @@ def test_a_drain_and_a_rolling_update_lose_nothing(lab: RentedServerLab) -> None
         assert (cost.lost, cost.broken) == (0, 0), (event.__name__, cost)
 
 
+def test_a_service_shares_the_servers_address(lab: RentedServerLab) -> None:
+    ports = [{"protocol": "UDP", "port": addresses.UDP_PORT}]
+    spec = {"gatewayRef": "default", "addresses": ["10.80.0.0/24"], "sharedPorts": ports}
+    service = cluster.service(1, ())
+    service["metadata"]["annotations"] = {"networking.example.net/eip-pool": "shared"}
+    service["spec"] |= {"ipFamilyPolicy": "SingleStack", "ports": ports}
+    kubectl.apply(lab, cluster.stated([{**configs.POOL, "metadata": {"name": "shared"}, "spec": spec}, service]))
+    name = (f"--namespace={cluster.NAMESPACE}", f"service/{service['metadata']['name']}")
+    kubectl.kubectl(lab, "wait", "--for=condition=networking.example.net/Served", "--timeout=50s", *name)
+    public = kubectl.get(lab, *name)["metadata"]["annotations"]["networking.example.net/public-address"]
+    assert public == SITE.address
+    assert kubectl.reached_ns(lab, public)
+    wait_ok(lab)
+    kubectl.kubectl(lab, "delete", *name)
+
+
 @pytest.mark.chaos
-def test_a_node_that_lost_power_returns_as_a_standby(lab: RentedServerLab) -> None:
+def test_a_node_that_lost_power_returns_as_a_standby_once_it_has_kube_proxy(lab: RentedServerLab) -> None:
     owner, standby = events.settled(lab)
     faults.strike(lab, "power-cut", owner)
     kubectl.reached_ns(lab, *addresses.SERVICES)
+    machine = lab.machines[owner]
+    proxy, node = machine.services
+    lab.machines[owner] = replace(machine, services=(node,))
     faults.heal(lab, "power-cut", owner)
+    lab.server.wait(lambda: NO_KUBE_PROXY in lab.server.ask("bgplb", "status").stdout, "its status", events.SETTLE_S)
+    assert observe.pool(lab)["standby"] is None
+    lab.command(owner, {"cmd": "add", "service": {"name": proxy.name, "argv": proxy.argv, "restart_after_s": 1}})
     observe.wait_settled(lab, events.SETTLE_S, standby)
     wait_ok(lab)
 

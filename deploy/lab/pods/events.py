@@ -159,7 +159,7 @@ def replace_local_pod(lab: Lab) -> Cost:
 def uninstall(lab: Lab) -> list[str]:
     """Uninstall as the manual says, and describe what is left of bgplb on the nodes."""
     kubectl.kubectl(lab, "delete", "services", "--all", f"--namespace={cluster.NAMESPACE}")
-    kubectl.kubectl(lab, "wait", "--for=jsonpath={.status.addressesUsed}=0", f"eippool/{lab.topology.pool}")
+    kubectl.kubectl(lab, "wait", "--for=jsonpath={.status.addressesUsed}=0", "eippools", "--all")
     kubectl.kubectl(lab, "delete", "eippools", "--all")
     kubectl.kubectl(lab, "delete", "edgegateways", "--all")
     chart.helm(lab, "uninstall", "bgplb", "--wait")
