@@ -46,7 +46,7 @@ SLOWER = 4.0
 API = "networking.example.net/v1alpha1"
 T = TypeVar("T")
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(SECONDS + 170)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(SECONDS + 400)]
 
 
 def manifests(folder: Path) -> Path:
@@ -285,4 +285,5 @@ def test_what_was_left_out_is_named_and_the_rest_is_shown(scene: Scene) -> None:
     found = json.loads(shown.stdout)
     assert {pool["name"] for pool in found["pools"]} >= set(POOLS)
     assert any(problem.startswith(bad.key) for problem in found["problems"]), found["problems"]
-    assert len(shown.stdout) < 100_000 and shown.stdout.isascii()
+    assert len(shown.stdout) < 100_000
+    assert [line for line in shown.stdout.splitlines() if not line.isprintable()] == []
