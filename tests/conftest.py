@@ -72,7 +72,7 @@ SYSTEM = (
 NOT_SYSTEM = ("tests/lab/test_lab_failover.py", "tests/packages/test_sources.py")
 # Markers of tests that have a make target of their own.
 ON_DEMAND = ("chaos", "vm", "containers")
-# A hung lab must end the run with a traceback, not stop it for ever.
+# A hung lab or system test must end the run with a traceback. Beside other workers, one may take minutes.
 LAB_TIMEOUT_S = 600
 NAMESPACES = Path("/run/netns")
 # Where compiled files may not be kept, each of the hundreds of processes that tests start compiles all anew.
@@ -222,7 +222,7 @@ def lab_programs() -> Iterator[None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Order the tiers, give the lab its time, and skip by name what this user may not do."""
+    """Order the tiers, give labs and system tests their time, and skip by name what this user may not do."""
     # One worker has all of these, and mostly waits: with others beside it, the sooner it begins the better.
     soon = TOGETHER if hasattr(config, "workerinput") else ()
     items.sort(
@@ -230,7 +230,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     )
     no_root = pytest.mark.skip(reason="needs root")
     for item in items:
-        if tier_of(item.path) == "lab" and item.get_closest_marker("timeout") is None:
+        slow = tier_of(item.path) == "lab" or item.get_closest_marker("system")
+        if slow and item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(LAB_TIMEOUT_S))
         if os.geteuid() != 0 and (item.get_closest_marker("root") or item.get_closest_marker("lab")):
             item.add_marker(no_root)

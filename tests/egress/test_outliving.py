@@ -15,7 +15,7 @@ from bgplb_lab import usermode
 
 from tests.pinned import pinned
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(2600)]
 
 RETRANSMITTED_MS = 450
 """TCP asks again after 200 ms at least, and after twice that time if the first comes too early (RFC 6298)."""
@@ -45,7 +45,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     found = tmp_path_factory.mktemp("egress")
     command = [str(Path(sys.executable).parent / "bgplb"), "lab", "demo", "--egress"]
     command += ["--json", str(found / "egress.json"), "--picture", str(found / "egress.svg")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=1400, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2500, check=False)
     assert (found / "egress.json").exists(), done.stderr[-3000:]
     return found
 

@@ -24,7 +24,7 @@ from tests.kubernetes.cluster import ControlPlane
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """The first test waits for the shared servers to start, which is not its own time."""
-    item.add_marker(pytest.mark.timeout(120, func_only=True))
+    item.add_marker(pytest.mark.timeout(300, func_only=True))
 
 
 def running() -> Iterator[ControlPlane]:

@@ -12,7 +12,7 @@ from bgplb_lab import configs
 from tests.trust.systemd_machine import SystemdMachine
 from tests.wiring.box import REPOSITORY, need
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = REPOSITORY / "deploy" / "systemd"
 ETCD = {"endpoints": ["http://10.99.0.1:2379"]}

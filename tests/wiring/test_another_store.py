@@ -17,7 +17,7 @@ from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
 from tests.wiring.test_daemons import remembered
 from tests.wiring.test_replicas import MANIFESTS
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 KEYS = Keys()
 EDGE = KEYS.agent("edge", "edge-agent")

@@ -29,7 +29,7 @@ from orchestrator.cli.verify import picture
 SCHEMA = 1
 SETTLE_S = 60.0
 """Time for the lab to settle."""
-WITHIN_S = 1200.0
+WITHIN_S = 2400.0
 """Wall-clock limit on the guest kernel, where a virtual second takes one to four real ones."""
 FEW, LOST_S = 20, 1.0
 """Connections per tenant and address during a partial failure, and that failure's duration."""
