@@ -2,6 +2,7 @@
 
 import json
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,10 +13,11 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 from bgplb_lab.standard import Options
 
+from fsm.cluster import NO_KUBE_PROXY
 from tests.lab.looking import COMMAND
 from tests.pinned import pinned
 
-pytestmark = pytest.mark.timeout(180, func_only=True)  # the servers may have to be made first
+pytestmark = pytest.mark.timeout(300, func_only=True)  # the servers may have to be made first
 OPTIONS = Options(kubernetes=True)
 OTHER, PLANE = "gw-b", kubectl.PLANE
 RIGHT_AFTER_S = 5
@@ -35,10 +37,10 @@ def told(lab: Lab, owner: str) -> None:
     kubectl.kubectl(lab, "wait", wanted, f"--timeout={RIGHT_AFTER_S}s", f"eippools/{lab.topology.pool}")
 
 
-def cut_power(lab: Lab, before: dict[str, Any]) -> None:
+def cut_power(lab: Lab, before: dict[str, Any], on_return: Callable[[], None] = lambda: None) -> None:
     """The owner's power goes: it costs what BFD needs, and every Service keeps its address."""
     watch = RouteWatch(lab, EDGE)
-    cut = cut_and_return(lab, watch, before, lambda: None)
+    cut = cut_and_return(lab, watch, before, on_return)
     watch.stop()
     assert cut.target == OTHER
     assert cut.floor_ms is not None
@@ -61,12 +63,19 @@ def test_the_doctor_passes_the_cluster(whole_lab: Lab, healthy: dict[str, Any]) 
 def test_a_power_cut_with_the_api_server_dead_costs_no_more(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     given = kubectl.addresses(whole_lab)
     faults.strike(whole_lab, "api-kill", PLANE)
-    cut_power(whole_lab, healthy)
-    faults.heal(whole_lab, "api-kill", PLANE)
-    control.wait_for("the API server", lambda: kubectl.is_ready(whole_lab), 60.0, 0.1)
+
+    def restore_api_server() -> None:
+        """Until then the booted gateway's kube-proxy cannot sync, so it is no standby."""
+        control.wait_for(
+            NO_KUBE_PROXY, lambda: NO_KUBE_PROXY in observe.situation(whole_lab, None, True)[1] or None, 60
+        )
+        faults.heal(whole_lab, "api-kill", PLANE)
+        control.wait_for("the API server", lambda: kubectl.is_ready(whole_lab), 60.0, 0.1)
+        kubectl.wait_for_proxy(whole_lab, OWNER)
+
+    cut_power(whole_lab, healthy, restore_api_server)
     told(whole_lab, OTHER)
     assert kubectl.addresses(whole_lab) == given
-    kubectl.wait_for_proxy(whole_lab, OWNER)
 
 
 @pytest.mark.chaos
