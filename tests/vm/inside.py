@@ -21,9 +21,10 @@ JOBS: dict[str, tuple[str, ...]] = {
     "answers": ("tests/contract/kernel/test_ipvs.py",),
     "failover": ("tests/vm/failover.py",),
     "kube-proxy": ("tests/vm/kube_proxy.py",),
+    "cgroup-v2": ("tests/vm/node.py",),
 }
 """Name to the tests that belong to it. `failover.py` is no name that pytest finds by itself: it is for in here only."""
-LEAST = {"wireguard": 18, "both-backends": 4, "answers": 4, "failover": 3, "kube-proxy": 1}
+LEAST = {"wireguard": 18, "both-backends": 4, "answers": 4, "failover": 3, "kube-proxy": 1, "cgroup-v2": 1}
 """How many tests each job has at least: one that vanished must not pass for one that went well."""
 TIMEOUT_S = "600"
 """Of one test: under emulation all is some ten times slower."""
