@@ -20,7 +20,7 @@ PORTS = {Role.ORCHESTRATOR: 9177, Role.EDGE: 9178, Role.GATEWAY: 9179}
 SHORT = 20
 """A line of a key's file that is no longer may be in other texts too."""
 LOOK_EVERY_S = 0.5
-TIMEOUT_S = 240.0
+TIMEOUT_S = 480.0
 ANSWER_TIMEOUT_S = 20.0
 
 

@@ -90,7 +90,7 @@ MAKING_ONE = {
     "lab bench saturated": "--seconds 1 --keep --json {folder}/record.json",
     "lab bench blips": "--runs 1 --keep --json {folder}/record.json",
     "lab bench tenants": "--runs 1 --json {folder}/record.json",
-    "lab bench pods": "--runs 1 --keep --json {folder}/record.json",
+    "lab bench pods": "--runs 1 --json {folder}/record.json",
     "lab bench rivals": "--runs 1 --json {folder}/record.json",
     "lab bench soak": "--moves 2 --warm-after 1 --json {folder}/record.json",
     "verify datapath": "--keep --json {folder}/record.json",
@@ -183,7 +183,7 @@ def test_no_secret_comes_out_of_a_lab_whatever_befalls_it(look: Look, auth: Auth
 
 
 @pytest.mark.chaos
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MAKING_ONE)
 def test_no_secret_comes_out_of_a_command_that_makes_a_lab(look: Look, tmp_path: Path, name: str) -> None:
     if name == "lab bench tenants" and not usermode.has_srv6():

@@ -333,7 +333,7 @@ app.command("soak")(telling_errors()(soak.command))
 
 @app.command("pods")
 def on_real_nodes(
-    runs: Annotated[int, typer.Option("--runs", min=1, help="Repetitions of each event.")] = 10,
+    runs: Annotated[int, typer.Option("--runs", min=1, help="Number of drains and of rolling updates.")] = 10,
     proxy_mode: ProxyModeOption = ProxyMode.NFTABLES,
     profile: ProfileOption = Profile.FAST,
     json_file: JsonOption = None,

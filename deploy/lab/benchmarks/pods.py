@@ -17,13 +17,16 @@ OVERLAY_MS, LOCAL_MS = 5000, 1000
 
 
 def bench(lab: Lab, runs: int, keep: bool = False) -> dict[str, Any]:
-    """Run each event `runs` times, then uninstall, and return the JSON result. Raises LabError if a step times out."""
+    """Run the events, then uninstall, and return the JSON result. Raises LabError if a step times out.
+
+    Drains and rolling updates are repeated `runs` times. The others run once, because flap damping delays repeats.
+    """
     costs: dict[str, list[Cost]] = {}
 
-    def repeat(name: str, event: Callable[[Lab], Cost]) -> list[Cost]:
-        for number in range(1, runs + 1):
+    def repeat(name: str, event: Callable[[Lab], Cost], times: int = 1) -> list[Cost]:
+        for number in range(1, times + 1):
             costs.setdefault(name, []).append(cost := event(lab))
-            lab.say(f"{name}, run {number} of {runs}: {_summary([cost])}")
+            lab.say(f"{name}, run {number} of {times}: {_summary([cost])}")
         return costs[name]
 
     with demo.standing(lab, keep):
@@ -31,7 +34,7 @@ def bench(lab: Lab, runs: int, keep: bool = False) -> dict[str, Any]:
         checks = [Check("overlay cut", all(cost.outage_ms <= OVERLAY_MS for cost in found), _summary(found))]
         events.keep_connections(lab)
         for name, event in (("drain", events.drain_owner), ("rolling update", events.restart_gateways)):
-            found = repeat(name, event)
+            found = repeat(name, event, runs)
             checks.append(Check(name, not any(cost.lost or cost.broken for cost in found), _summary(found)))
         events.use_local_policy(lab)
         found = repeat("Local pod replaced", events.replace_local_pod)
@@ -61,7 +64,7 @@ def _summary(costs: list[Cost]) -> str:
 
 def table(document: Mapping[str, Any]) -> Table:
     """Render the JSON result as a table."""
-    found = Table("event", "", "result", title=f"{document['runs']} runs each, kube-proxy: {document['kube_proxy']}")
+    found = Table("event", "", "result", title=f"real nodes, kube-proxy: {document['kube_proxy']}")
     for check in document["checks"]:
         found.add_row(check["name"], "ok" if check["ok"] else "FAILED", check["detail"])
     return found
