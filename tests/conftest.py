@@ -231,7 +231,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     no_root = pytest.mark.skip(reason="needs root")
     for item in items:
         slow = tier_of(item.path) == "lab" or item.get_closest_marker("system")
-        if slow and item.get_closest_marker("timeout") is None:
+        if slow and item.get_closest_marker("timeout") is None and config.getoption("timeout") is None:
             item.add_marker(pytest.mark.timeout(LAB_TIMEOUT_S))
         if os.geteuid() != 0 and (item.get_closest_marker("root") or item.get_closest_marker("lab")):
             item.add_marker(no_root)

@@ -43,7 +43,7 @@ def main() -> int:
     port, end, addresses = int(sys.argv[1]), time.monotonic() + float(sys.argv[2]), sys.argv[3:]
     while addresses and time.monotonic() < end:
         addresses = unanswered(addresses, port, min(end, time.monotonic() + FLOW_S))
-    print(*addresses or [time.monotonic_ns()])
+    print(" ".join(addresses) or time.monotonic_ns())
     return 1 if addresses else 0
 
 
