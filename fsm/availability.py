@@ -7,19 +7,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from ipaddress import ip_network
 
-from fsm.local_traffic import NO_ENDPOINTS, endpoint_conditions
+from fsm.local_traffic import endpoint_conditions
 from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolRecord, PoolSpec
 from fsm.records.forwarding import digest
-from fsm.service import SERVICE_DOWN, with_service
+from fsm.service import with_service
 from fsm.shared_ports import claim_faults, refusal_conditions
 from fsm.split import with_partial_paths
+from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, UNSERVED_CONDITIONS
 from fsm.witness import GatewayView
-
-EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN = "EdgeDown", "PathBlocked", "FamilyDown"
-NOT_MAPPED = "PortsNotMapped"
-"""A reason of PathBlocked: an edge does not confirm the pool's port mappings or proxy entries."""
-UNSERVED_CONDITIONS = frozenset({EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN, SERVICE_DOWN, NO_ENDPOINTS})
-"""Conditions that mean an outage, whatever the pool's state."""
 
 
 def outage(record: PoolRecord | None) -> str:

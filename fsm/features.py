@@ -2,11 +2,10 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import lru_cache
 
 from fsm import cluster
 from fsm.records import NodeReport, PoolSpec
-from fsm.types import Feature
+from fsm.types import Feature, family_of
 from fsm.witness import GatewayView, World
 
 PER_FAMILY_HEALTH = "per-family-health"
@@ -29,13 +28,6 @@ class Needs:
         if feature == Feature.EGRESS:
             return self.egress
         return self.conntrack_sync or feature != Feature.CONNTRACK_SYNC
-
-
-@lru_cache(maxsize=16_384)
-def family_of(prefixes: tuple[str, ...]) -> str:
-    """The address family of these prefixes; empty if they are of both."""
-    families = {Feature.IPV6 if ":" in prefix else Feature.IPV4 for prefix in prefixes}
-    return families.pop() if len(families) == 1 else ""
 
 
 def needs_of(spec: PoolSpec) -> Needs:

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from fsm.records import Condition, NodePoolReport, PoolSpec
 from fsm.records.forwarding import digest
-from fsm.types import Judgement, Probe
+from fsm.types import SERVICE_DOWN, Judgement, Probe
 from fsm.witness import GatewayView
 
-SERVICE_DOWN, SERVICE_DEGRADED = "ServiceDown", "ServiceDegraded"
+SERVICE_DEGRADED = "ServiceDegraded"
 
 _DOWN = (Judgement.DEAD, Judgement.UNFIT)
 _RANK: Mapping[str, int] = {Probe.PASSING: 0, Probe.DOUBTFUL: 1, Probe.UNKNOWN: 2, Probe.FAILING: 3}

@@ -1,7 +1,11 @@
-"""Shared enums and timing constants: pool states, gateway health and BFD profiles."""
+"""Shared enums and constants: pool states, gateway health, conditions and BFD profiles.
+
+`bgplb status` imports this module, so it must not import the records, which would double the command's start-up time.
+"""
 
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import lru_cache
 
 
 class PoolState(StrEnum):
@@ -50,6 +54,13 @@ class Feature(StrEnum):
     IPV6 = "ipv6"
     EGRESS = "egress"
     CONNTRACK_SYNC = "conntrack-sync"
+
+
+@lru_cache(maxsize=16_384)
+def family_of(prefixes: tuple[str, ...]) -> str:
+    """The address family of these prefixes; empty if they are of both."""
+    families = {Feature.IPV6 if ":" in prefix else Feature.IPV4 for prefix in prefixes}
+    return families.pop() if len(families) == 1 else ""
 
 
 class SyncState(StrEnum):
@@ -164,3 +175,9 @@ class Instant:
 
 MANUAL = "ManualFailover"
 """The type of the condition that marks a pool with manual failover. It is informational, not a fault."""
+SERVICE_DOWN, NO_ENDPOINTS = "ServiceDown", "NoLocalEndpoints"
+EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN = "EdgeDown", "PathBlocked", "FamilyDown"
+NOT_MAPPED = "PortsNotMapped"
+"""A reason of PathBlocked: an edge does not confirm the pool's port mappings or proxy entries."""
+UNSERVED_CONDITIONS = frozenset({EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN, SERVICE_DOWN, NO_ENDPOINTS})
+"""Conditions that mean an outage, whatever the pool's state."""

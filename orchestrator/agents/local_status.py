@@ -7,11 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from fsm.availability import PATH_BLOCKED, blocks
-from fsm.features import family_of
+from fsm.availability import blocks
 from fsm.fence import Accepted
 from fsm.records import Condition, EdgePoolReport, EdgeReport, GatewayWitness, NodePoolReport, NodeReport
-from fsm.types import Heartbeat, Judgement, Probe, Session
+from fsm.types import PATH_BLOCKED, Heartbeat, Judgement, Probe, Session, family_of
 from fsm.witness import evidence_of, judge, lacking
 from orchestrator.agents.edge.plans import next_plans
 

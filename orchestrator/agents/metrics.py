@@ -14,10 +14,10 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from dataplane.conntrack.control import Status
 from dataplane.host.traffic import Traffic
-from fsm.features import family_of
 from fsm.fence import FenceState
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
 from fsm.records.telemetry import BfdState, BgpState, TunnelTelemetry
+from fsm.types import family_of
 from orchestrator.agents.node.egress_state import MOST_PORTS
 from orchestrator.agents.readings import EdgeReadings, NodeReadings, TrafficReadings, measured
 

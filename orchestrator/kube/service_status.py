@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from fsm.availability import outage
 from fsm.listing import few
-from fsm.local_traffic import NO_ENDPOINTS, NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unserved
+from fsm.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unserved
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.shared_ports import claim_faults
-from fsm.types import PoolState
+from fsm.types import NO_ENDPOINTS, PoolState
 from orchestrator.kube.service import LONGEST_SENTENCE, Served, Service
 from orchestrator.kube.service_annotations import Reason
 from orchestrator.store.cache import Knowledge

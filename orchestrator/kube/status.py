@@ -6,12 +6,11 @@ with a new WireGuard handshake.
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from fsm.availability import UNSERVED_CONDITIONS
 from fsm.listing import few
 from fsm.overlap import span
 from fsm.places import DesiredPlace
 from fsm.records import EdgeGatewaySpec, GatewayWitness, LabelRequirement, PoolRecord, PoolSpec, Tunnel
-from fsm.types import MANUAL, PoolState, Probe, Session
+from fsm.types import MANUAL, UNSERVED_CONDITIONS, PoolState, Probe, Session
 from fsm.witness import GatewayView, view_gateway
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.address_ranges import given_out, held_out, left

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from fsm.availability import UNSERVED_CONDITIONS, for_pool, kubernetes_conditions, path_conditions
+from fsm.availability import for_pool, kubernetes_conditions, path_conditions
 from fsm.features import Needs, gateways_for, needs_of, restricted
 from fsm.local_traffic import ENDPOINTS_MISSING
 from fsm.records import EdgeGatewaySpec, PoolRecord
 from fsm.service import SERVICE_DEGRADED, service_conditions
 from fsm.shared_ports import SERVICE_REFUSED
 from fsm.split import SPLIT, split_conditions
-from fsm.types import Heartbeat, Probe
+from fsm.types import UNSERVED_CONDITIONS, Heartbeat, Probe
 from fsm.witness import GatewayView, World, view_gateway
 from orchestrator.store.cache import Knowledge
 

@@ -7,10 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Any
 
-from fsm.availability import NOT_MAPPED, PATH_BLOCKED, UNSERVED_CONDITIONS
-from fsm.features import family_of
 from fsm.listing import few
-from fsm.types import MANUAL, Judgement, PoolState, Probe
+from fsm.types import MANUAL, NOT_MAPPED, PATH_BLOCKED, UNSERVED_CONDITIONS, Judgement, PoolState, Probe, family_of
 from orchestrator.status.units import count, duration
 
 Json = dict[str, Any]

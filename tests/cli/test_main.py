@@ -33,6 +33,7 @@ HEAVY = (
     "asyncio",
     "cryptography",
     "email",
+    "fsm.records",
     "google.protobuf",
     "grpc",
     "importlib.metadata",
@@ -45,7 +46,7 @@ HEAVY = (
     "structlog",
     "transitions",
 )
-"""Each takes longer to load than bgplb itself."""
+"""Each takes longer to load than the rest of the command."""
 
 LOADED = """
 import json, sys

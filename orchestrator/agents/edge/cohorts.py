@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from fsm.features import family_of
 from fsm.fence import Accepted
 from fsm.overlap import aggregate
 from fsm.records import GatewayWitness
+from fsm.types import family_of
 from orchestrator.agents.edge.plans import due_plans, next_plans
 
 Key = tuple[str, tuple[str, ...], str]

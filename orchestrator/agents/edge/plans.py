@@ -6,10 +6,9 @@ the pool gets when it moves there.
 
 from collections.abc import Mapping
 
-from fsm.features import family_of
 from fsm.fence import Accepted, standing
 from fsm.records import EdgePool, GatewayWitness, Plan
-from fsm.types import Feature, Heartbeat, Judgement, Probe, Session
+from fsm.types import Feature, Heartbeat, Judgement, Probe, Session, family_of
 from fsm.witness import answers, evidence_of, judge, lacking
 
 _FAMILIES = ("", Feature.IPV4, Feature.IPV6)

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from birdctl.apply import Applied
 from dataplane.probe.lan import Reach
-from fsm.features import Needs, family_of
+from fsm.features import Needs
 from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition
 from fsm.service import worst
-from fsm.types import Feature, Probe
+from fsm.types import Feature, Probe, family_of
 from orchestrator.agents.node.service_checks import ServiceChecks
 from orchestrator.agents.runtime import MAX_FAULTS, RECONCILIATION, Shell
 
