@@ -1,6 +1,6 @@
 """Shared enums and constants: pool states, gateway health, conditions and BFD profiles.
 
-`bgplb status` imports this module, so it must not import the records, which would double the command's start-up time.
+`bgplb status` imports this module, so it must not import the records, which are slow to load.
 """
 
 from dataclasses import dataclass
@@ -176,6 +176,7 @@ class Instant:
 MANUAL = "ManualFailover"
 """The type of the condition that marks a pool with manual failover. It is informational, not a fault."""
 SERVICE_DOWN, NO_ENDPOINTS = "ServiceDown", "NoLocalEndpoints"
+"""Conditions: the pool's health check fails; the owner has no endpoint for any of the pool's Services."""
 EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN = "EdgeDown", "PathBlocked", "FamilyDown"
 NOT_MAPPED = "PortsNotMapped"
 """A reason of PathBlocked: an edge does not confirm the pool's port mappings or proxy entries."""
