@@ -14,7 +14,7 @@ from orchestrator.status.units import duration
 
 Json = dict[str, Any]
 REASONS = 12
-"""Maximum number of reasons shown. `-o wide`, JSON and YAML show all."""
+"""Maximum number of reasons shown, and of notes. `-o wide`, JSON and YAML show all."""
 
 
 def show(found: Json, now_ms: int, *, wide: bool) -> None:
@@ -38,10 +38,14 @@ def _verdict(found: Json, *, wide: bool) -> None:
     verdict = found["verdict"]
     headline(verdict["word"], verdict["text"])
     _lines([found["instead"]] if "instead" in found else [])
-    reasons = verdict["reasons"] if wide else verdict["reasons"][:REASONS]
-    _lines(reasons)
-    if left := len(verdict["reasons"]) - len(reasons):
-        _lines([f"and {left} more: 'bgplb status -o wide'"])
+    _lines(_capped(verdict["reasons"], wide=wide))
+    _lines(f"note: {note}" for note in _capped(verdict.get("notes", []), wide=wide))
+
+
+def _capped(texts: Sequence[str], *, wide: bool) -> Sequence[str]:
+    if wide or len(texts) <= REASONS:
+        return texts
+    return [*texts[:REASONS], f"and {len(texts) - REASONS} more: 'bgplb status -o wide'"]
 
 
 def _lines(texts: Iterable[str]) -> None:

@@ -36,7 +36,19 @@ NO_EVIDENCE = "and no healthCheck is known to pass"
 
 
 def verdict(found: Json) -> Json:
-    """Return the site's overall health from its status JSON: severity (`word`), summary (`text`) and `reasons`."""
+    """Return the site's overall health from its status JSON: severity (`word`), summary (`text`), `reasons`, `notes`.
+
+    A reason says why the severity is not OK. A note is worth knowing but never changes the severity.
+    """
+    return _assessment(found) | {"notes": _notes(found)}
+
+
+def _notes(found: Json) -> list[str]:
+    """Return the verdict's notes, starting with those that the status JSON carries under `notes`."""
+    return [*found.get("notes", [])]
+
+
+def _assessment(found: Json) -> Json:
     if found["store"]["age_ms"] < 0:
         text = "No data yet: etcd has not been read since startup."
         return {"word": str(Word.UNKNOWN), "text": text, "reasons": found.get("problems", [])}

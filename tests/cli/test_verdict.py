@@ -23,6 +23,7 @@ from fsm.records import (
 )
 from fsm.types import MANUAL, PROBE_UNFIT_AFTER
 from orchestrator.cli.status import AGAIN_S
+from orchestrator.cli.status_tables import show
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
@@ -52,6 +53,14 @@ def test_all_is_well(bgplb: Run) -> None:
         0,
         "OK: 1 of 1 pools served. If gw-a fails, gw-b takes over.",
     )
+
+
+def test_a_note_is_shown_and_leaves_the_verdict_ok(on_stage: Stage, capsys: pytest.CaptureFixture[str]) -> None:
+    found = status(on_stage) | {"notes": ["the disk is 85 % full"]}
+    found["verdict"] = verdict(found)
+    assert (found["verdict"]["word"], found["verdict"]["reasons"]) == ("OK", [])
+    show(found, 0, wide=False)
+    assert capsys.readouterr().out.splitlines()[1] == "  note: the disk is 85 % full"
 
 
 def test_the_last_standby_is_gone(bgplb: Run, on_stage: Stage) -> None:
