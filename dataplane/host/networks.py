@@ -1,0 +1,73 @@
+"""Finds which of a host's own networks a prefix overlaps, so that bgplb takes no address range that is in use."""
+
+from collections.abc import Iterable
+from contextlib import closing
+from ipaddress import ip_interface, ip_network
+from typing import NamedTuple
+
+from dataplane.model import TABLE_MAIN, Address, Link, Route
+from dataplane.rtnetlink.reader import RtnetlinkReader
+from fsm.overlap import meet, span
+
+_TABLE_LOCAL = 255
+_SHORTEST = {4: 8, 6: 16}
+"""Shorter routes lead to the internet: the default route, and the halves into which VPN clients split it."""
+
+
+class HostNetwork(NamedTuple):
+    """A network that a host reaches. `address` is the host's own in it, or "" if the network is only a route."""
+
+    prefix: str
+    device: str
+    address: str = ""
+    via: str = ""
+
+    def __str__(self) -> str:
+        if self.address:
+            return f"{self.prefix} on {self.device}"
+        return f"the route to {self.prefix} " + (f"via {self.via}" if self.via else f"on {self.device}")
+
+
+def foreign_networks(
+    links: Iterable[Link], addresses: Iterable[Address], routes: Iterable[Route] = ()
+) -> list[HostNetwork]:
+    """Return the networks of these addresses, then those of these routes. No I/O.
+
+    Left out are bgplb's interfaces and routes, loopback, link-local and multicast networks, routes to the internet,
+    and routes that discard. A session address is included, because it is on one of the host's interfaces.
+    """
+    ours = {link.name for link in links if link.ours}
+    attached = {
+        HostNetwork(str(ip.network), each.device, str(ip.ip)) for each in addresses for ip in (ip_interface(each.cidr),)
+    }
+    known = {(each.prefix, each.device) for each in attached}
+    routed = {
+        HostNetwork(route.prefix, route.device or "", via=route.via or "")
+        for route in routes
+        if route.kind == "unicast" and not route.ours and (route.prefix, route.device) not in known
+        if (network := ip_network(route.prefix)).prefixlen >= _SHORTEST[network.version]
+    }
+    return [each for each in (*sorted(attached), *sorted(routed)) if each.device not in ours and _routable(each.prefix)]
+
+
+def _routable(prefix: str) -> bool:
+    network = ip_network(prefix)
+    return not (network.is_loopback or network.is_link_local or network.is_multicast)
+
+
+def host_networks(namespace: str | None = None, *, routes: bool = True) -> list[HostNetwork]:
+    """Read a host's `foreign_networks`, from every routing table that a policy rule uses. Raises KernelError.
+
+    With `routes` False only addresses are read, which stays fast on a router with a full BGP table.
+    """
+    with closing(RtnetlinkReader(namespace)) as reader:
+        links = reader.read_links()
+        tables = {TABLE_MAIN, *(rule.table for rule in reader.read_rules())} - {0, _TABLE_LOCAL} if routes else ()
+        found = [route for table in tables for route in reader.read(table)]
+        return foreign_networks(links.values(), reader.read_addresses(links), found)
+
+
+def overlapping(prefix: str, networks: Iterable[HostNetwork]) -> list[HostNetwork]:
+    """Return those of `networks` that share an address with `prefix`, which may also be a single address."""
+    wanted = span(prefix)
+    return [each for each in networks if meet(wanted, span(each.prefix))]
