@@ -124,6 +124,7 @@ def up(
     pods: PodsOption = False,
     proxy_mode: ProxyModeOption = ProxyMode.NFTABLES,
     per_edge: PerEdgeOption = False,
+    home: Annotated[bool, typer.Option("--home", help="One server, and gateways behind one home router.")] = False,
 ) -> None:
     """Start a lab, and keep it running.
 
@@ -138,6 +139,7 @@ def up(
       bgplb lab up --kubernetes       then: bgplb lab exec kube-1 -- kubectl get eip,services -A
       bgplb lab up --pods             real nodes; then: bgplb lab exec kube-1 -- kubectl get pods -A
       bgplb lab up --egress           then: bgplb lab exec tenant-1 -- ping 198.51.100.10
+      bgplb lab up --home             the site of `bgplb init`, without a pool
       bgplb lab up --network wan      delay, jitter, a rate limit, one shared NAT, host firewalls
       bgplb lab up --rtt 160 --jitter 10 --firewalls
     """
@@ -152,11 +154,21 @@ def up(
             edges, auth, outside=Family(outside), kubernetes=kubernetes, network=conditions, health_check=health_check
         )
         options = replace(options, pods=pods, proxy_mode=proxy_mode, per_edge=per_edge)
+        if home:
+            options = _at_home(options, tenants)
         if tenants and not usermode.has_srv6():
             raise RefusedByState(f"this kernel lacks {usermode.LACKING}: 'make demo-egress' boots a guest kernel")
         lab = Lab(lab_id, say, egress_demo.topology()) if tenants else new_lab(lab_id, options)
         lab.up(daemons)
         say(f"lab {lab_id} is up; `bgplb lab down --id {lab_id}` removes it")
+
+
+def _at_home(options: Options, tenants: bool) -> Options:
+    """Return the home preset with the options that it supports; raises BadParameter for any other."""
+    network = replace(options.network, firewalls=False)
+    if tenants or options != Options(auth=options.auth, network=network):
+        raise typer.BadParameter("allowed with it: --auth, --rtt, --jitter, --rate and --queue", param_hint="--home")
+    return replace(standard.HOME, auth=options.auth, network=network)
 
 
 @app.command()

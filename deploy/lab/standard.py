@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from bgplb_lab import addresses, cluster, configs, uplinks
+from bgplb_lab import addresses, cluster, configs, home, uplinks
 from bgplb_lab.addresses import ETCD, NAT_BOXES, OUTSIDE_IPV6, SITES, TCP_PORT, UDP_PORT, Site
 from bgplb_lab.conditions import IDEAL, Conditions
 from bgplb_lab.pods import nodes
@@ -59,6 +59,7 @@ class Options:
     """Options of the standard lab. `family`: IP versions of the probes. `outside`: IP version of the underlay.
 
     `pods`: a cluster of real nodes that runs the chart. It implies `kubernetes` and certificate authentication.
+    `home`: one server, and gateways on a home network (`bgplb_lab.home`).
     """
 
     edges: int = 1
@@ -73,9 +74,12 @@ class Options:
     pods: bool = False
     proxy_mode: ProxyMode = ProxyMode.NFTABLES
     per_edge: bool = False
+    home: bool = False
 
 
 PLAIN = Options()
+HOME = Options(home=True, profile=Profile.WAN)
+"""The site of `bgplb init`, with its timers."""
 
 
 QUIET = {
@@ -328,6 +332,8 @@ def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Top
         proxy_mode=options.proxy_mode,
         per_edge=options.per_edge,
     )
+    if options.home:
+        found = home.reshape(found, programs)
     if options.kubernetes or options.pods:
         found = cluster.joined(found)
     if options.pods:

@@ -194,3 +194,12 @@ def test_the_route_listener_stamps_a_whole_burst_before_it_writes(monkeypatch: p
 
 def test_a_torn_message_ends_the_reading() -> None:
     assert list(route_monitor.route_changes(bytes(40))) == []
+
+
+def test_home_gateways_have_one_interface_behind_one_router() -> None:
+    home = standard.topology(standard.HOME)
+    (router,) = home.having(Role.NAT_BOX)
+    inside = home.machines[router].ports[-1]
+    for name in home.gateways:
+        assert [port.bridge for port in home.machines[name].ports] == [inside.bridge]
+        assert home.machines[name].routes == (f"default via {inside.addresses[0].partition('/')[0]}",)
