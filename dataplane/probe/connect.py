@@ -1,12 +1,14 @@
-"""A probe that periodically opens a new TCP connection through a gateway's tunnel, as a client would.
+"""TCP probes: a handshake that the server's program never sees, and a periodic connect through a gateway's tunnel.
 
-The ICMP probe is one long-lived flow, so it misses a firewall that passes established flows and blocks new ones. This
-probe uses a new source port each time. Nothing listens on the responder, so a TCP reset from behind the gateway counts
-as success.
+The ICMP probe is one long-lived flow, so it misses a firewall that passes established flows and blocks new ones.
+`ConnectProbe` uses a new source port each time. Nothing listens on the responder, so a TCP reset from behind the
+gateway counts as success.
 """
 
+import asyncio
 import errno
 import socket
+import struct
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal
@@ -38,6 +40,35 @@ _MSG_ERRQUEUE = 0x2000
 _TTL, _HOP_LIMIT = 8, 7
 _INITIAL_HOP_LIMITS = (64, 128, 255)
 """Initial hop limits. A reset that has one was not forwarded, so it came from a firewall, not the responder."""
+
+
+def half_open_socket(address: str, namespace: str | None = None) -> socket.socket:
+    """Return a non-blocking TCP socket of the family of `address`, whose connection the server never accepts.
+
+    The kernel delays the handshake's last ACK by 200 ms. Closing the socket before that sends a reset instead, so the
+    server's kernel discards the request and its program has nothing to count or log.
+    """
+    with entered(namespace):
+        sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+    sock.setblocking(False)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    return sock
+
+
+async def handshake(
+    address: str, port: int, timeout_s: float, *, source: str | None = None, namespace: str | None = None
+) -> None:
+    """Wait for the SYN-ACK of a TCP port, and reset the connection before the server's program can accept it.
+
+    `address` is an IP address. Raises OSError, such as ConnectionRefusedError or TimeoutError, and KernelRefused if
+    `namespace` cannot be entered.
+    """
+    with half_open_socket(address, namespace) as sock:
+        if source is not None:
+            sock.bind((source, 0))
+        async with asyncio.timeout(timeout_s):
+            await asyncio.get_running_loop().sock_connect(sock, (address, port))
 
 
 class ConnectProbe:

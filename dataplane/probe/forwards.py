@@ -8,6 +8,7 @@ from contextlib import closing, suppress
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
 from dataplane.host.readable import Readable
+from dataplane.probe.connect import handshake
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.service import path_error
 from fsm.records.forwarding import EVERY_PORT, HOST, Forward, socket_text
@@ -67,17 +68,13 @@ class ForwardProbe:
         Returns None (inconclusive) if a UDP port is silent and the check does not require a reply.
         """
         forward, tcp = self._forward, self._forward.protocol == "tcp"
-        family = socket.AF_INET if forward.version == 4 else socket.AF_INET6
         must_reply = tcp or bool(forward.udp_request)
         try:
-            async with self._slots, asyncio.timeout(timeout_s if must_reply else timeout_s * _ICMP_WAIT_SHARE):
-                with entered(self._namespace):
-                    sock = socket.socket(family, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM)
-                with sock:
-                    sock.setblocking(False)
-                    await asyncio.get_running_loop().sock_connect(sock, (forward.address, port))
-                    if not tcp:
-                        await _exchange(sock, bytes.fromhex(forward.udp_request))
+            async with self._slots:
+                if tcp:
+                    await handshake(forward.address, port, timeout_s, namespace=self._namespace)
+                else:
+                    await self._datagram(port, timeout_s if must_reply else timeout_s * _ICMP_WAIT_SHARE)
         except TimeoutError:
             return "no reply" if must_reply else None
         except ConnectionRefusedError:
@@ -88,18 +85,22 @@ class ForwardProbe:
             return str(error)
         return ""
 
-
-async def _exchange(sock: socket.socket, request: bytes) -> None:
-    """Send a datagram and wait for any reply. Raises OSError for an ICMP error."""
-    readable = asyncio.Event()
-    with closing(Readable(sock.fileno(), readable.set)):
-        sock.send(request)
-        await readable.wait()
-    sock.recv(1)
+    async def _datagram(self, port: int, timeout_s: float) -> None:
+        """Send a datagram and wait for any reply. Raises OSError for an ICMP error or a timeout."""
+        forward, readable = self._forward, asyncio.Event()
+        with entered(self._namespace):
+            sock = socket.socket(socket.AF_INET if forward.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
+        with sock, closing(Readable(sock.fileno(), readable.set)):
+            sock.setblocking(False)
+            sock.connect((forward.address, port))
+            sock.send(bytes.fromhex(forward.udp_request))
+            async with asyncio.timeout(timeout_s):
+                await readable.wait()
+            sock.recv(1)
 
 
 async def _is_alive(address: str, port: int, timeout_s: float) -> bool:
-    """Return whether a host answers a ping, or accepts or refuses a TCP connection."""
+    """Return whether a host answers a ping, or answers or refuses a TCP handshake."""
     answered = asyncio.Event()
     with suppress(TimeoutError, KernelRefused), closing(EchoSocket(None, address)) as echo:
         echo.listen(lambda: echo.receive(lambda _number, _sender: answered.set()))

@@ -1,12 +1,11 @@
 """Checks whether pods answer this host: by ping or, since a NetworkPolicy may drop ICMP, by a TCP handshake."""
 
 import socket
-import struct
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dataplane.host.namespace import entered
+from dataplane.probe.connect import half_open_socket
 from dataplane.probe.icmp import EchoSockets
 from dataplane.probe.timer import Due
 from fsm.ports import Clock
@@ -116,11 +115,7 @@ class PodProbe:
 
     def _connect(self, address: str, pod: _Pod) -> None:
         with suppress(OSError):  # EINPROGRESS; or there is no route, which counts as a miss
-            with entered(self._namespace):
-                pod.attempt = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
-            pod.attempt.setblocking(False)
-            pod.attempt.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
-            pod.attempt.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            pod.attempt = half_open_socket(address, self._namespace)
             pod.attempt.connect((address, pod.port))
 
     def _collect(self) -> None:

@@ -1,4 +1,4 @@
-"""Runs a pool's health check, a TCP connect or an HTTP GET, from a separate network namespace on the gateway.
+"""Runs a pool's health check, a TCP handshake or an HTTP GET, from a separate network namespace on the gateway.
 
 From there the packets enter the host by an interface and meet its prerouting, DNAT and forward or input rules, as a
 client's do. A connection made on the host itself would skip them.
@@ -12,6 +12,7 @@ import socket
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
+from dataplane.probe.connect import handshake
 from fsm.records import HealthCheck
 
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})\b")
@@ -26,17 +27,19 @@ async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -
     """
     ipv6 = ":" in check.address
     target = f"[{check.address}]:{check.port}" if ipv6 else f"{check.address}:{check.port}"
-    loop = asyncio.get_running_loop()
     error = "connect timed out"
     try:
+        if not check.path:
+            await handshake(check.address, check.port, timeout_s, namespace=namespace)
+            return ""
         with entered(namespace):
             sock = socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET)
         with sock:
             sock.setblocking(False)
             async with asyncio.timeout(timeout_s):
-                await loop.sock_connect(sock, (check.address, check.port))
+                await asyncio.get_running_loop().sock_connect(sock, (check.address, check.port))
                 error = "no HTTP response in time"
-                error = await _get(sock, check.path, check.host or target) if check.path else ""
+                error = await _get(sock, check.path, check.host or target)
     except TimeoutError:
         pass
     except OSError as failure:
@@ -47,21 +50,14 @@ async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -
 
 
 async def path_error(address: str, port: int, source: str | None, namespace: str | None, timeout_s: float) -> int:
-    """Try a TCP connection from `source` to a backend; return 0 if it is accepted or refused, otherwise the errno.
+    """Try a TCP handshake from `source` with a backend; return 0 if it is answered or refused, otherwise the errno.
 
     A refusal counts as success because only the network path is being tested.
     """
-    with entered(namespace):
-        sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
-    with sock:
-        sock.setblocking(False)
-        try:
-            if source is not None:
-                sock.bind((source, 0))
-            async with asyncio.timeout(timeout_s):
-                await asyncio.get_running_loop().sock_connect(sock, (address, port))
-        except OSError as error:
-            return 0 if error.errno == errno.ECONNREFUSED else error.errno or errno.ETIMEDOUT
+    try:
+        await handshake(address, port, timeout_s, source=source, namespace=namespace)
+    except OSError as error:
+        return 0 if error.errno == errno.ECONNREFUSED else error.errno or errno.ETIMEDOUT
     return 0
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from dataplane.probe.forwards import ForwardProbe
-from dataplane.probe.service import attempt
+from dataplane.probe.service import attempt, path_error
 from fsm.records import HealthCheck, NodePool
 from fsm.records.forwarding import Forward
 from orchestrator.agents.node import service_checks
@@ -51,6 +51,21 @@ async def test_tcp():
         assert await attempt(check, None, 20) == ""
         assert "no-such-namespace" in await attempt(check, "no-such-namespace", 20)
     assert (await attempt(check, None, 20)).endswith("connection refused")
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
+async def test_no_tcp_check_reaches_the_servers_program(address):
+    with socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET) as server:
+        port = server.getsockname()[1]
+        assert await attempt(HealthCheck(address, port), None, 20) == ""
+        assert await path_error(address, port, address, None, 20) == 0
+        for check in ("EveryPort", "Host"):
+            forward = Forward(address, "tcp", port, port, address, port, check=check)
+            assert await ForwardProbe(forward, None, asyncio.Semaphore()).attempt(20) == ""
+        with socket.create_connection((address, port)) as client:
+            first, peer = server.accept()
+            first.close()
+            assert peer == client.getsockname()
 
 
 class NoWait:
