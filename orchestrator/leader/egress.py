@@ -83,8 +83,7 @@ def guarded(batch: Batch, known: Knowledge, keys: Keys) -> Batch:
     for place in (write.place for write in batch.writes):
         if isinstance(place, SpecPlace) and place.kind == EGRESS_POLICY_KIND:
             key = keys.at(place)
-            exists = place.name in known.egress_policies() or key in known.problems
-            unchanged.append((key, known.revisions[key] if exists else 0))
+            unchanged.append((key, known.mod_revision(key)))
     return replace(batch, unchanged=tuple(unchanged)) if unchanged else batch
 
 

@@ -75,7 +75,7 @@ class Settler:
             writes = [*deleted_pools.final_writes(step, instant.wall_ms), *writes]
         elif after != before:
             writes.append(Write(place, after))
-        base = self._cache.revisions.get(key, 0) if before is not None else 0
+        base = self._cache.mod_revision(key)
         if behind and _only_records_a_failover(step, view):
             return Batch(tuple(writes), machine, base, after.epoch, after.seq, more=True), step.epoch_counter
         desired = self._desired(machine, None if step.forgotten else after, view)

@@ -97,7 +97,7 @@ class Knowledge:
         """Per-pool agent reports, by role, agent and state machine."""
         self.requests: dict[str, Request] = {}
         self.epoch_counter = 0
-        """The last allocated epoch; 0 if the counter key is absent."""
+        """The last allocated epoch; 0 if there is none. The counter key may exist even then."""
         self.highest_recorded = 0
         """The highest epoch seen in any state machine record, including its failover plans."""
         self.revisions: dict[str, int] = {}
@@ -334,6 +334,10 @@ class Knowledge:
                 del self._deleted[oldest], self.revisions[oldest]
 
     # ---- asking ----------------------------------------------------------------------------------------------------
+
+    def mod_revision(self, key: str) -> int:
+        """Return the revision for a `ModifiedAt` guard on `key`: 0 if the key is absent, whatever value it holds."""
+        return 0 if key in self._deleted else self.revisions.get(key, 0)
 
     def snapshot(self) -> "Knowledge":
         """Return a point-in-time copy that another thread can read safely."""

@@ -178,6 +178,16 @@ async def test_a_counter_that_is_no_number_is_told_and_nobody_gets_a_number() ->
     assert world.machine().epoch > highest
 
 
+async def test_epochs_are_allocated_from_a_stored_counter_of_zero() -> None:
+    """`store accept` writes that value if no edge knows an epoch."""
+    world, leader = await settled()
+    highest = max(world.epochs_given())
+    world.server.commit([Put(KEYS.epoch_counter, b"0")])
+    world.ask("move", "web", other(world.machine().owner))
+    assert await leader.turn()
+    assert world.machine().epoch > highest
+
+
 @pytest.mark.parametrize("follows", [False, True])
 async def test_transitions_without_end_leave_nothing_in_memory(follows: bool) -> None:
     world, leader = await settled()

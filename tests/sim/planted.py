@@ -23,11 +23,13 @@ from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.leader import gateway_health, reconciler, transactions
 from orchestrator.leader.transactions import Interpreter
+from orchestrator.store.cache import Knowledge
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import ModifiedAt
 from orchestrator.store.registration import Registration
 from tests.sim.aims import OUTBID_ON_ITS_WAY, Step
+from tests.sim.judge import KEYS
 
 HOLDS = ModifiedAt("/nothing", 0)
 """A guard that is true."""
@@ -129,6 +131,13 @@ async def _writes_later(self: Any, state: EdgeState) -> bool:
     return True
 
 
+def _zero_is_absent(mod_revision):
+    def changed(self, key):
+        return 0 if self.epoch_counter == 0 and key == KEYS.epoch_counter else mod_revision(self, key)
+
+    return changed
+
+
 def _over(_record: object, _view: object) -> Event:
     return Event(PoolEvent.PATHS_REMOVED, "confirmed")
 
@@ -194,6 +203,10 @@ PLANTED: dict[str, Planted] = {
     ),
     "an edge without its disk is not commanded anew": Planted(
         _says(edge_numbers, "renewed", ()), ("L1", "S4"), (Step("edge_reboot"), Step("forget", 0.1))
+    ),
+    "an epoch counter of 0 is taken for an absent key": Planted(
+        _wrapped(Knowledge, "mod_revision", _zero_is_absent),
+        ("L1",), (Step("wipe"),),
     ),
     "a deletion waits for nobody": Planted(
         lambda: evaluate._BY_STATE.__setitem__(PoolState.TERMINATING, _over), ("L1", "S4"),
