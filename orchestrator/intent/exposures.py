@@ -5,7 +5,8 @@ with one private address, so that it is health-checked and fails over independen
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Any
 
@@ -22,7 +23,32 @@ Json = dict[str, Any]
 POOL_RANGES = {4: "10.79.0.0/16", 6: "fd79::/112"}
 GATEWAY = "gateway"
 """The target that stands for each gateway itself."""
+MAX_RANGES = 64
+"""The most ports or port ranges in one command. Each becomes a pool."""
 _RANGE = r"([0-9]{1,5})(?:-([0-9]{1,5}))?"
+_PORTS_RULE = (
+    "a port or ascending range within 1 to 65535 and tcp or udp, such as 443/tcp, 5000-5010/udp, 80,443/tcp or "
+    "53/tcp+udp"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Ports:
+    """A port range of one protocol from the command line. `implied` is True if the protocol was left out."""
+
+    protocol: str
+    first: int
+    last: int
+    implied: bool = False
+
+    @property
+    def label(self) -> str:
+        """The range as it is typed, such as `5000-5010/udp`."""
+        return f"{socket_text('', self.first, self.last)}/{self.protocol}"
+
+    def overlaps(self, first: int, last: int) -> bool:
+        """Return whether one of the port numbers `first` to `last` is in this range."""
+        return self.first <= last and first <= self.last
 
 
 def parse_ports(text: str) -> tuple[str, int, int]:
@@ -31,8 +57,33 @@ def parse_ports(text: str) -> tuple[str, int, int]:
         first, last = int(match[1]), int(match[2] or match[1])
         if 1 <= first <= last <= 65535:
             return match[3] or "tcp", first, last
-    rule = "a port or ascending range within 1 to 65535 and tcp or udp, such as 443/tcp or 5000-5010/udp"
-    raise ValueError(f"PORTS: {quoted(text)}: must be {rule}")
+    raise ValueError(f"PORTS: {quoted(text)}: must be {_PORTS_RULE}")
+
+
+def parse_port_list(text: str) -> list[Ports]:
+    """Parse a list such as `80,443/tcp`, `53/tcp+udp` or `80/tcp,443/udp`.
+
+    A protocol also applies to the preceding entries that have none. If there is none at all, it is TCP.
+    """
+    wrong, entries = f"PORTS: {quoted(text)}:", text.lower().split(",")
+    if "/" in text and "/" not in entries[-1]:
+        raise ValueError(f"{wrong} must end with the protocol of the last port, as in 80,443/tcp or 80/tcp,443/udp")
+    found: list[Ports] = []
+    protocols = ["tcp"]
+    for entry in reversed(entries):
+        numbers, slash, stated = entry.partition("/")
+        protocols = stated.split("+") if slash else protocols
+        try:
+            found[:0] = [Ports(*parse_ports(f"{numbers}/{each}"), implied="/" not in text) for each in protocols]
+        except ValueError:
+            raise ValueError(f"{wrong} must be {_PORTS_RULE}") from None
+        if len(found) > MAX_RANGES:
+            raise ValueError(f"{wrong} must be at most {MAX_RANGES} ports or ranges; write a range as 5000-5100")
+    for index, ports in enumerate(found):
+        for earlier in found[:index]:
+            if earlier.protocol == ports.protocol and earlier.overlaps(ports.first, ports.last):
+                raise ValueError(f"{wrong} must name each port once, but {ports.label} overlaps {earlier.label}")
+    return found
 
 
 def parse_address(option: str, text: str | None) -> str:
@@ -63,6 +114,30 @@ def parse_target(text: str, first: int, last: int) -> tuple[str, int]:
         raise ValueError(f"{wrong} must be a unicast IP address or '{GATEWAY}', such as {examples}") from None
 
 
+def parse_targets(text: str, ranges: Sequence[Ports]) -> list[tuple[str, int]]:
+    """Parse `--to HOST[:PORT,...]` into an (address, first port) for each of `ranges`.
+
+    Without ports, each range keeps its numbers. Otherwise every range needs its own, which TCP and UDP share.
+    """
+    numbers = list(dict.fromkeys((each.first, each.last) for each in ranges))
+    match = re.fullmatch(r"(\[[^]]+\]|[^:]+):([0-9][-0-9,]*)", text)
+    texts = [f"{match[1]}:{port}" for port in match[2].split(",")] if match else [text] * len(numbers)
+    if len(texts) != len(numbers):
+        public = ",".join(socket_text("", *each) for each in numbers)
+        raise ValueError(f"--to: {quoted(text)}: must have no port, or one for each of {public}, separated by commas")
+    targets = {each: parse_target(one, *each) for each, one in zip(numbers, texts, strict=True)}
+    return [targets[each.first, each.last] for each in ranges]
+
+
+def bracketed(text: str) -> str:
+    """Return [ADDRESS]:PORT if the IPv6 address `text` can also be read as an address and a port, otherwise ""."""
+    host, _, port = text.rpartition(":")
+    try:
+        return f"[{host}]:{port}" if port.isdecimal() and ip_address(host).version == 6 else ""
+    except ValueError:
+        return ""
+
+
 def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
     """Pick a private address for a new pool: the first in `POOL_RANGES` unused by the manifests and `reserved`."""
     used = [*reserved, *(x for pool in intent.pools for x in (*pool.addresses, *(f.to for f in pool.forwards)))]
@@ -78,6 +153,12 @@ def pool_name(mapping: PortMapping) -> str:
     """Return the default name of a pool that `bgplb expose` creates, such as `expose-tcp-443`."""
     where = re.sub("[.:]", "-", mapping.address) if mapping.address else "ipv6" if mapping.version == 6 else ""
     return "-".join(filter(None, ("expose", where, mapping.protocol, socket_text("", mapping.port, mapping.end_port))))
+
+
+def ports_in_name(name: str) -> Ports | None:
+    """Return the ports in a name that `bgplb expose` could have given to a pool, or None for any other name."""
+    match = re.fullmatch(rf"expose-(?:[-0-9a-f]+-|ipv6-)?(tcp|udp)-{_RANGE}(?:-n[0-9]+)?", name)
+    return Ports(match[1], int(match[2]), int(match[3] or match[2])) if match else None
 
 
 def is_single(pool: PoolSpec) -> bool:

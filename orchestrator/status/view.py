@@ -297,6 +297,7 @@ def _agent(agent: AgentRecord, known: Knowledge, now_s: float) -> Json:
         "version": agent.version,
         "certificate_ends": iso(agent.certificate_ends_ms) if agent.certificate_ends_ms else None,
         "manifests": agent.manifests or None,
+        **({"refuses": agent.refuses} if agent.refuses else {}),
     }
 
 

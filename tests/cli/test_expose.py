@@ -6,6 +6,7 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
+from dataplane.host import atomic_file
 from fsm.records import HealthCheck
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.cli.environment import Environment
@@ -81,6 +82,18 @@ def test_add_repeat_change_and_remove(folder):
         ("80 --to gateway --group other", 3, "edge-gateway"),
         ("80 --to gateway --pool-address 192.0.2.5", 3, "does not overlap"),
         ("400-500 --to gateway", 6, "overlaps 443/tcp of expose-tcp-443"),
+        ("80,400-500 --to gateway", 6, "overlaps 443/tcp"),
+        ("80,443,70-90 --to gateway", 3, "70-90/tcp overlaps 80/tcp"),
+        ("53/udp+udp --to gateway", 3, "each port once"),
+        ("53/udp,80 --to gateway", 3, "protocol of the last port"),
+        ("80,/tcp --to gateway", 3, "80,443/tcp"),
+        (",".join(map(str, range(1, 66))) + " --to gateway", 3, "at most 64"),
+        ("80,443 --to gateway:8080", 3, "one for each of 80,443"),
+        ("80,1000-3000 --to gateway:80,4000", 3, "at most 1024 ports"),
+        ("80,81 --to gateway --pool-address 10.79.0.9", 3, "needs its own"),
+        ("443 --to gateway --pool-address 10.79.0.9", 6, "has 10.79.0.1"),
+        ("https --to gateway", 2, "such as 443/tcp"),
+        ("tcp 443 --to gateway", 2, "such as 443/tcp"),
         ("remove 400-500", 4, "expose-tcp-443"),
         ("remove web", 6, "edit it by hand"),
     ],
@@ -90,6 +103,60 @@ def test_a_refusal_changes_nothing(folder, words, code, message):
     before = files(folder)
     assert message in expose(folder, words, code)
     assert files(folder) == before
+
+
+def routes(folder):
+    pools = [pool for pool in read_now(folder).pools if pool.port_mappings]
+    return {pool.port_mappings[0].label: pool.forwards[0].target for pool in pools}
+
+
+def test_a_replaced_target_is_named(folder):
+    expose(folder, WEB)
+    assert "443/tcp goes to gateway:443, no longer to 192.168.1.20:8443" in expose(folder, "443 --to gateway")
+
+
+@pytest.mark.parametrize(
+    ("ports", "target", "expected"),
+    [
+        ("80,443/tcp", "gateway", {"80/tcp": "gateway:80", "443/tcp": "gateway:443"}),
+        ("80,90-91", "[fd00::2]:8080,9000", {"80/tcp": "[fd00::2]:8080", "90-91/tcp": "[fd00::2]:9000-9001"}),
+        ("53/tcp+udp", "gateway:5353", {"53/tcp": "gateway:5353", "53/udp": "gateway:5353"}),
+        ("80/tcp,53,54/udp", "gateway", {"80/tcp": "gateway:80", "53/udp": "gateway:53", "54/udp": "gateway:54"}),
+    ],
+)
+def test_several_ports_in_one_command(folder, ports, target, expected):
+    before = files(folder)
+    assert expose(folder, f"{ports} --to {target} --dry-run").count("\n---\n") == len(expected) - 1
+    expose(folder, f"{ports} --to {target}")
+    assert routes(folder) == expected
+    expose(folder, f"remove {ports}")
+    assert files(folder) == before
+
+
+def test_each_check_option_applies_to_its_protocol(folder):
+    expose(folder, "443/tcp+udp --to gateway --http-path /up --udp-request 00")
+    tcp, udp = read_now(folder).pools[:2]
+    assert (tcp.health_check.path, tcp.forwards[0].udp_request) == ("/up", "")
+    assert (udp.health_check, udp.forwards[0].udp_request) == (None, "00")
+
+
+def test_a_failed_write_restores_the_other_manifests(folder, monkeypatch):
+    expose(folder, WEB)
+    before, write = files(folder), atomic_file.write
+
+    def disk_full(path, data, mode):
+        if "8000" in path.name:
+            raise OSError(28, "No space left on device", str(path))
+        write(path, data, mode=mode)
+
+    monkeypatch.setattr(atomic_file, "write", disk_full)
+    assert "No space left" in expose(folder, "80,443,8000 --to gateway", 3)
+    assert files(folder) == before
+
+
+def test_an_ipv6_target_that_looks_like_a_port_gets_a_note(folder):
+    assert "write [2001:db8::20]:443" in expose(folder, "443 --to 2001:db8::20:443")
+    assert "note" not in expose(folder, "443 --to 2001:db8::443")
 
 
 def test_concurrent_commands_get_different_addresses(folder):

@@ -1,42 +1,29 @@
 """`bgplb expose`: add, list and remove port forwards by editing the manifest folder."""
 
-import asyncio
+import re
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
-from dataclasses import asdict, replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from enum import StrEnum
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
 
-from dataplane.errors import DataplaneError
-from dataplane.host.sockets import listeners, ports_in_use
-from dataplane.nft.firewall import redirected_port
-from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.listing import few
 from fsm.records import EdgeGatewaySpec, PoolSpec
-from fsm.records.forwarding import HOST, PortMapping
-from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment, with_store
+from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
+from orchestrator.cli.expose import adding, removal, selection, server
 from orchestrator.cli.expose.folder import Folder, locate, locked, render
-from orchestrator.cli.expose.progress import Outcome, State, await_outcome, check_text, find, outcome, polls
-from orchestrator.cli.host_setup import DISTRIBUTE_MANIFESTS, OpenFirewallOption, check_firewall
+from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome
+from orchestrator.cli.expose.report import report, rows
+from orchestrator.cli.host_setup import OpenFirewallOption
 from orchestrator.cli.output import Format, structured, table
-from orchestrator.cli.requests import ask_leader
 from orchestrator.cli.status import OutputOption, status_now
-from orchestrator.config.cli import CliConfig
-from orchestrator.config.problems import ConfigError
+from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
-from orchestrator.intent.exposures import Json
-from orchestrator.intent.folder import read_now
-from orchestrator.intent.manifests import KINDS
-from orchestrator.site import firewall
-from orchestrator.site.server import read_server
-from orchestrator.store.keys import Keys
-from orchestrator.store.port import Store
+from orchestrator.intent.exposures import Ports
 
 
 class _AddByDefault(TyperGroup):
@@ -48,6 +35,12 @@ class _AddByDefault(TyperGroup):
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         return super().get_command(ctx, "add" if cmd_name[:1].isdigit() else cmd_name)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
+            commands = ", ".join(self.list_commands(ctx))
+            ctx.fail(f"No such command {quoted(args[0])}. Give {commands}, or ports by number, such as 443/tcp.")
+        return super().resolve_command(ctx, args)
 
 
 HELP = """Forward public ports to a service on or behind the gateways. The word `add` is optional.
@@ -96,7 +89,9 @@ def _user_input() -> Iterator[None]:
 @app.command()
 def add(
     ctx: typer.Context,
-    ports: Annotated[str, typer.Argument(metavar="PORTS", help="Such as 443/tcp or 5000-5010/udp.")],
+    ports: Annotated[
+        str, typer.Argument(metavar="PORTS", help="Such as 443/tcp, 5000-5010/udp, 80,443/tcp or 53/tcp+udp.")
+    ],
     *,
     to: Annotated[
         str, typer.Option(metavar="HOST[:PORT]", help="The service's IP address, or 'gateway' for each gateway itself.")
@@ -122,161 +117,58 @@ def add(
 ) -> None:
     """Forward ports to a service, and wait until its health check passes.
 
-    Run it on the server. It writes one EIPPool manifest; repeat it to change the target. All other ports stay with the
-    server, and a port in use there is refused (exit code 6). If the service is down or a firewall is in the way, the
-    manifest stays, the fix is printed, and the exit code is 1.
+    Run it on the server. It writes one EIPPool manifest for each port or range, all or none; repeat it to change the
+    target. All other ports stay with the server, and a port in use there is refused (exit code 6). If the service is
+    down or a firewall is in the way, the manifests stay, the fix is printed, and the exit code is 1.
 
     \b
     Examples:
       bgplb expose 443/tcp --to 192.168.1.20:443
+      bgplb expose 80,443/tcp --to 192.168.1.20:8080,8443
+      bgplb expose 53/tcp+udp --to 192.168.1.53
       bgplb expose 80/tcp --to gateway:8080 --http-path /healthz
       bgplb expose 10000-10100/udp --to 192.168.1.30 --check host
       bgplb expose 22/tcp --to 192.168.1.20 --address 203.0.113.11
     """
     env = environment(ctx)
     with _user_input():
-        protocol, first, last = exposures.parse_ports(ports)
-        target = exposures.parse_target(to, first, last)
+        ranges = exposures.parse_port_list(ports)
+        protocols = {each.protocol for each in ranges}
+        if http_path is not None and "tcp" not in protocols:
+            raise ValueError("--http-path needs a TCP port; for UDP there is --udp-request")
+        wanted = []
+        for each, target in zip(ranges, exposures.parse_targets(to, ranges), strict=True):
+            request = udp_request if each.protocol == "udp" or "udp" not in protocols else None
+            settings = {"check": check and check.title().replace("-", ""), "udpRequest": request}
+            wanted.append(adding.Exposure(each, target, settings, http_path if each.protocol == "tcp" else None))
         public = exposures.parse_address("--address", address)
         private = exposures.parse_address("--pool-address", pool_address)
-        version = exposures.ip_version((target[0], public, private), ipv6=ipv6)
-        if http_path is not None and protocol != "tcp":
-            raise ValueError("--http-path needs a TCP port; for UDP there is --udp-request")
-    settings = {"check": check and check.title().replace("-", ""), "udpRequest": udp_request}
+        if private and len(ranges) > 1:
+            raise ValueError("--pool-address: each port or range needs its own; give one command for each")
+        version = exposures.ip_version((wanted[0].target[0], public, private), ipv6=ipv6)
+    if meant := exposures.bracketed(to):
+        print(f"note: --to {to} is an address without a port; for a port, write {meant}", file=sys.stderr)
     with locked(locate(env, manifests)) as folder, _user_input():
-        edges, own = folder.group(group), _edge_addresses(env)
-        if target[0] and target[0] in {public, *(edge.endpoint for edge in edges.edges)}:
-            raise ValueError(
-                f"--to: {target[0]} is where clients connect; give the service's address on the gateways' LAN"
-            )
-        if private and private in {target[0], public, *own}:
-            raise ValueError(f"--pool-address: {private} is in use; it must be a private address that no host has")
-        private = private or exposures.free_address(folder.intent, version, (target[0], public, *own))
-        mapping = PortMapping(_as_seen(public, edges, own), protocol, first, last, private)
-        before, document = _starting_point(folder, edges, mapping)
-        if before is None and own and mapping.address in {"", *own}:
-            _require_free(mapping, own)
-        document, name = exposures.configured(document, target, settings, http_path), document["metadata"]["name"]
-        spec = folder.preview(name, document)
+        edges, own = folder.group(group), server.edge_addresses(env)
+        changes = adding.plan(folder, edges, wanted, adding.Addresses(version, public, private), own)
         if dry_run:
-            print(render(document), end="")
+            print("---\n".join(render(each.document) for each in changes), end="")
             return
         if open_firewall:
-            _open_firewall(env, on_edge=bool(own))
-        if spec != before:
-            folder.save(name, document)
-        print(f"{folder.file_of(name)}: {'unchanged' if spec == before else 'updated' if before else 'created'}")
-    if spec != before:
-        _note_other_orchestrators(env)
+            server.open_firewall(env, on_edge=bool(own))
+        changed = adding.save(folder, changes)
+    for change in changes:
+        print(f"{folder.file_of(change.spec.name)}: {change.summary}")
+    if changed:
+        server.note_other_orchestrators(env)
+    specs = [each.spec for each in changes]
     if wait and not edges.gateways:
-        raise CliError(Exit.CHECK_FAILED, f"{mapping.label} is not served until a gateway joins")
+        labels = ", ".join(spec.port_mappings[0].label for spec in specs)
+        raise CliError(Exit.CHECK_FAILED, f"{labels} is not served until a gateway joins")
     if wait:
-        result = await_outcome(env, config, spec, wait)
-        if before is None:
-            _undo_if_in_use(folder.path, spec, result)
-        _report(spec, edges, result, extra=mapping.address not in {"", *own})
-
-
-def _note_other_orchestrators(env: Environment) -> None:
-    """On a server with further orchestrators, print how to give them the changed manifests."""
-    with suppress(ConfigError, OSError):
-        if (server := read_server(env.etc)) and len(server.site.orchestrators) > 1:
-            print(f"next: {DISTRIBUTE_MANIFESTS}", flush=True)
-
-
-def _edge_addresses(env: Environment) -> set[str]:
-    """Return this host's addresses if it is an edge, otherwise none."""
-    if not (env.etc / "edge-agent.yaml").exists():
-        return set()
-    with closing(RtnetlinkReader()) as reader:
-        return {each.cidr.partition("/")[0] for each in reader.read_addresses(reader.read_links())}
-
-
-def _as_seen(address: str, group: EdgeGatewaySpec, own: set[str]) -> str:
-    """Return `address`, or "" (meaning the edge's own address) if it is an edge's public address behind 1:1 NAT.
-
-    NAT rewrites the destination, so a rule for the public address would never match. `own` holds this host's interface
-    addresses, and is empty unless this host is an edge.
-    """
-    return "" if own and address in {edge.endpoint for edge in group.edges} - own else address
-
-
-def _starting_point(folder: Folder, group: EdgeGatewaySpec, mapping: PortMapping) -> tuple[PoolSpec | None, Json]:
-    """Return the pool and manifest that expose these ports already, or None and a new manifest."""
-    for pool in (pool for pool in folder.intent.pools if pool.gateway_ref == group.name):
-        for other in filter(mapping.overlaps, pool.port_mappings):
-            if other.ports != mapping.ports:
-                raise CliError(
-                    Exit.REFUSED, f"{mapping.label} overlaps {other.label} of {pool.name}; remove that first"
-                )
-            return pool, folder.document(pool)
-    name = base = exposures.pool_name(mapping)
-    copies = 1
-    while folder.file_of(name).exists():  # another group has these ports, or the file was edited to have others
-        copies += 1
-        name = f"{base[:58]}-n{copies}"
-    return None, exposures.manifest(name, group.name, mapping)
-
-
-def _require_free(mapping: PortMapping, own: set[str]) -> None:
-    """Raise CliError if a socket or a foreign NAT rule uses one of the ports. `own` are this host's addresses."""
-    if taken := ports_in_use(mapping, listeners([mapping.protocol])):
-        text = f"port {few(map(str, taken))}/{mapping.protocol} is in use on this server"
-        raise CliError(Exit.REFUSED, f"{text} (see 'ss -lnp sport = {taken[0]}'); choose another port or --address")
-    try:
-        ruleset = asyncio.run(firewall.listing())
-    except DataplaneError as error:
-        raise CliError(Exit.PREREQUISITE, f"cannot check this server's NAT rules: {error}") from error
-    addresses = [mapping.address] if mapping.address else [ip for ip in own if (":" in ip) == (mapping.version == 6)]
-    if found := redirected_port(ruleset, addresses, mapping.protocol, mapping.ports):
-        text = f"port {found[0]}/{mapping.protocol} is in use on this server by the NAT rule {found[1]}"
-        raise CliError(Exit.REFUSED, f"{text}; choose another port or --address")
-
-
-def _open_firewall(env: Environment, *, on_edge: bool) -> None:
-    if not on_edge:
-        raise CliError(Exit.REFUSED, "--open-firewall changes only this host, which is not an edge; leave it out")
-    try:
-        check_firewall(env, (), add=True)
-    except DataplaneError as error:
-        raise CliError(Exit.PREREQUISITE, f"the firewall rules could not be added: {error}") from error
-
-
-def _undo_if_in_use(path: Path, spec: PoolSpec, result: Outcome) -> None:
-    """Delete a new port forward's manifest and raise CliError if an edge reports that the port is in use.
-
-    The ports of a remote edge cannot be checked before the manifest is written.
-    """
-    if refusals := [f"{host}: {x['detail']}; {x['fix']}" for host, x in result.faults if x["kind"] == "in-use"]:
-        with locked(path) as folder:
-            if spec in folder.intent.pools:
-                folder.delete(spec)
-        raise CliError(Exit.REFUSED, "\n".join([*refusals, "the manifest was deleted again"]))
-
-
-def _report(spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome, *, extra: bool) -> None:
-    """Print whether a port forward works, and how to fix its faults. Raises CliError unless it works."""
-    (mapping,), (forward,) = spec.port_mappings, spec.forwards
-    endpoint = group.edges[0].endpoint
-    if not mapping.address and (":" in endpoint) == (mapping.version == 6):
-        mapping = replace(mapping, address=endpoint)
-    route = f"{mapping.label} -> {forward.target}"
-    for host, kind, fix in dict.fromkeys((host, x["kind"], x["fix"]) for host, x in result.faults if x["fix"]):
-        print(f"On {host}, run:\n    {fix}" if kind in ("dropped", "closed") else f"On {host}: {fix}")
-    if result.state is not State.SERVED:
-        lines = [f"{route} is not served:", *result.reasons]
-        if result.service_failing and len(forward.ports) > 1 and forward.check != HOST:
-            lines.append("if the service opens its ports on demand, repeat with --check first-port or --check host")
-        lines.append(f"it will be once that is fixed; to give up: bgplb expose remove {spec.name}")
-        raise CliError(Exit.CHECK_FAILED if result.state is State.DOWN else Exit.TIMED_OUT, "\n".join(lines))
-    print(f"{route} is served by {result.owner}; standby: {result.standby or 'none'}")
-    print(f"Checked from the gateways: {check_text(spec, forward)}.")
-    if forward.protocol == "udp" and not forward.udp_request and forward.check != HOST:
-        print("A hung or firewalled UDP service passes that check; --udp-request makes it require a reply.")
-    provider = f"delivers {mapping.address} to the server" if extra else "lets this traffic reach the server"
-    print(f"Not checked: that your provider {provider}.")
-    for reason in result.reasons:
-        print(f"warning: {reason}", file=sys.stderr)
+        results = await_outcomes(env, config, specs, wait)
+        adding.undo_if_in_use(folder.path, changes, results)
+        report(list(zip(specs, results, strict=True)), edges, own)
 
 
 @app.command("list")
@@ -298,29 +190,16 @@ def list_(
     except CliError as error:
         status = {}
         print(f"warning: the state is unknown: {error}", file=sys.stderr)
-    rows = [row for pool in pools for row in _rows(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN))]
-    if not structured({"schema": 1, "exposures": rows}, output):
+    entries = [row for pool in pools for row in rows(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN))]
+    if not structured({"schema": 1, "exposures": entries}, output):
         columns = ("ports", "target", "state", "gateway", "pool", "check")
         table(
-            [each.upper() for each in columns], [[row[each] for each in columns] for row in rows], "nothing is exposed"
+            [each.upper() for each in columns],
+            [[row[each] for each in columns] for row in entries],
+            "nothing is exposed",
         )
-        for reason in dict.fromkeys(reason for row in rows for reason in row["reasons"]):
+        for reason in dict.fromkeys(reason for row in entries for reason in row["reasons"]):
             print(f"- {reason}")
-
-
-def _rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
-    for mapping in pool.port_mappings:
-        forwards = list(filter(replace(mapping, address=mapping.to).overlaps, pool.forwards))
-        yield {
-            "ports": mapping.label,
-            "target": ", ".join(each.target for each in forwards) or mapping.to,
-            "state": str(result.state),
-            "gateway": result.owner,
-            "pool": pool.name,
-            "check": "; ".join(check_text(pool, each) for each in forwards),
-            "reasons": list(result.reasons),
-            "mapping": asdict(mapping),
-        }
 
 
 @app.command()
@@ -339,76 +218,68 @@ def remove(
 ) -> None:
     """Close exposed ports, end their connections and delete their manifest. Succeeds if they are not exposed.
 
+    If a port that you may mean would stay open, it changes nothing and names that exposure: for example, a range that
+    contains the port, or a UDP port if you gave no protocol.
+
     \b
     Examples:
       bgplb expose remove 443/tcp
+      bgplb expose remove 80,443/tcp
       bgplb expose remove 22/tcp --address 203.0.113.11
     """
     env = environment(ctx)
-    with locked(locate(env, manifests)) as folder, _user_input():
-        if ports[:1].isalpha():
-            doomed, names = [pool for pool in folder.intent.pools if pool.name == ports], {ports}
-        else:
-            edges = folder.group(group)
-            public = _as_seen(exposures.parse_address("--address", address), edges, _edge_addresses(env))
-            doomed, names = _selected(folder, edges, public, exposures.parse_ports(ports), ipv6=ipv6)
-        # An interrupted removal has left no file, but its pool may still be in force.
-        names = {name for name in names if name.startswith("expose-")} - {pool.name for pool in folder.intent.pools}
-        for pool in doomed:
-            folder.delete(pool)
-            names.add(pool.name)
-            print(f"{folder.file_of(pool.name)}: deleted")
-    if doomed:
-        _note_other_orchestrators(env)
+    path = locate(env, manifests)
+    with _user_input():
+        named = re.fullmatch(r"(?=.*[a-z])[-a-z0-9]+", ports) is not None
+        ranges = [] if named else exposures.parse_port_list(ports)
+        public = exposures.parse_address("--address", address)
+        versions = [exposures.ip_version([public], ipv6=ipv6)] if public or ipv6 else [4, 6]
+    running = removal.running_pools(env, config) if wait else []
+    with locked(path) as folder:
+        stated = {pool.name: pool for pool in folder.intent.pools}
+        pools = ({pool.name: pool for pool in running} | stated).values()  # a pool may outlive its manifest
+        request = None if named else _request(env, folder.group(group), ranges, public, versions)
+        doomed = request.select(pools) if request else selection.by_name(ports, pools)
+        _delete(folder, doomed)
+    if any(pool.name in stated for pool in doomed):
+        server.note_other_orchestrators(env)
+    names = {pool.name for pool in doomed}
     if wait:
-        _await_removal(env, config, folder.path, names, wait)
+        groups = {request.group} if request else {pool.gateway_ref for pool in doomed}
+        edges = [
+            x.name for each in folder.intent.edge_gateways if each.name in groups or not groups for x in each.edges
+        ]
+        removal.await_removal(
+            env, config, path, wait, names=names | ({ports} if named else set()), request=request, edges=edges
+        )
         print(f"{ports} is {'no longer' if doomed else 'not'} exposed")
+    else:
+        print(f"no manifest exposes {ports}; not checked whether the edge has closed it")
+    closed = [Ports(x.protocol, x.port, x.end_port) for pool in doomed for x in pool.port_mappings]
+    if others := selection.same_numbers([*ranges, *closed], [pool for pool in pools if pool.name not in names]):
+        print(f"note: still exposed: {few(map(str, others))}", file=sys.stderr)
     for forward in (each for pool in doomed for each in pool.forwards if not each.to):
         print(f"If you opened {forward.target}/{forward.protocol} in the gateways' firewalls, you can close it again.")
 
 
-def _selected(
-    folder: Folder, group: EdgeGatewaySpec, address: str, ports: tuple[str, int, int], *, ipv6: bool
-) -> tuple[list[PoolSpec], set[str]]:
-    """Return the pools that expose exactly these ports, and the names that such pools get by default."""
-    targets = [net for version, net in exposures.POOL_RANGES.items() if version == 6 or not ipv6]
-    wanted = [PortMapping(address, *ports, to) for to in ([address] if address else targets)]
-    similar = [
-        (pool, other)
-        for pool in folder.intent.pools
-        for other in pool.port_mappings
-        if pool.gateway_ref == group.name
-        and any(replace(x, address=address or other.address).overlaps(other) for x in wanted)
-    ]
-    exact = [pool for pool, other in similar if (other.address, other.ports) == (address, wanted[0].ports)]
-    if similar and not exact:
-        others = few(f"{other.label} ({pool.name})" for pool, other in similar)
-        raise CliError(Exit.NOT_FOUND, f"no exposure is exactly {wanted[0].label}; give the pool's name: {others}")
-    return exact, {exposures.pool_name(each) for each in wanted}
+def _request(
+    env: Environment, group: EdgeGatewaySpec, ranges: Sequence[Ports], address: str, versions: Sequence[int]
+) -> selection.Request:
+    own = server.edge_addresses(env)
+    known = own | {edge.endpoint for edge in group.edges}
+    return selection.Request(ranges, group.name, server.as_seen(address, group, own), versions, known)
 
 
-async def _without_manifest(path: Path, store: Store, cli: CliConfig) -> set[str]:
-    """Return the KIND/NAME of every manifest object that is stored in etcd but missing from the folder `path`."""
-    prefix = Keys(cli.etcd.prefix).specs_prefix
-    stored = {kv.key.removeprefix(prefix) for kv in (await store.list(prefix)).items}
-    return {name for name in stored if name.partition("/")[0] in KINDS} - set(map("/".join, read_now(path).origins))
-
-
-def _await_removal(env: Environment, config: Path | None, path: Path, names: set[str], wait_s: int) -> None:
-    """Wait until the named pools, whose manifests were deleted, are gone. Raises CliError on timeout.
-
-    If the leader missed the deletion, it is asked to prune the pools, unless that would delete other objects too.
-    """
-    reasons: list[str] = []
-    for status in polls(env, config, wait_s):
-        left = [pool for name in names if (pool := find(status, name))]
-        if not left:
-            return
-        reasons = status["verdict"]["reasons"]
-        if any(each["type"] == "IntentMissing" for pool in left for each in pool["conditions"]):
-            missing = with_store(env, config, partial(_without_manifest, path))
-            if missing and missing <= {f"EIPPool/{name}" for name in names}:  # pruning deletes all that is missing
-                ask_leader(env, config, "prune", "intent", "bgplb expose remove")
-    raise CliError(
-        Exit.TIMED_OUT, "\n".join([f"the manifest is deleted, but its pool remains after {wait_s} s", *reasons])
-    )
+def _delete(folder: Folder, pools: Sequence[PoolSpec]) -> None:
+    """Delete the manifests of these pools. One that has none left must be a single port forward too."""
+    stated = [pool for pool in pools if pool in folder.intent.pools]
+    retained = folder.intent.retained()
+    for pool in (pool for pool in pools if pool not in stated):
+        if file := retained.get(("EIPPool", pool.name)):
+            raise CliError(Exit.REFUSED, f"{folder.path / file} keeps {pool.name} in force; move it out of the folder")
+        if not exposures.is_single(pool):
+            text = f"{pool.name} has no manifest, and is not just this exposure"
+            raise CliError(Exit.REFUSED, f"{text}; 'bgplb manifests apply --prune' deletes it")
+    folder.delete_all(stated)
+    for pool in stated:
+        print(f"{folder.file_of(pool.name)}: deleted")

@@ -2,7 +2,7 @@
 
 import fcntl
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -16,9 +16,10 @@ from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import documents
+from orchestrator.intent import skipped
 from orchestrator.intent.exposures import Json, is_single
 from orchestrator.intent.folder import FolderUnreadable, read_files
-from orchestrator.intent.loader import Intent, read_intent
+from orchestrator.intent.loader import Intent, ParseCache, read_intent
 from orchestrator.site.server import SITE_FILE, read_server
 
 HEADER = "# Written by 'bgplb expose'. You may edit this file, or delete it to close the ports.\n"
@@ -77,10 +78,11 @@ class Folder:
 
     def __init__(self, path: Path) -> None:
         self.path, self._files = path, read_files(path)
+        self._skipped, self._cache = list(skipped.search(path, self._files)), ParseCache()
         self.intent = self._validated(self._files)
 
     def _validated(self, files: dict[str, bytes]) -> Intent:
-        intent = read_intent(files, str(self.path))
+        intent = read_intent(files, str(self.path), skipped=self._skipped, cache=self._cache)
         if not intent.ok:
             raise CliError(Exit.BAD_INPUT, "\n".join(map(str, intent.problems)))
         return intent
@@ -110,16 +112,49 @@ class Folder:
 
     def preview(self, name: str, document: Json) -> PoolSpec:
         """Return the pool as the leader would accept it if this manifest were saved."""
-        intent = self._validated(self._files | {self.file_of(name).name: render(document).encode()})
-        return next(pool for pool in intent.pools if pool.name == name)
+        return self.preview_all({name: document})[name]
+
+    def preview_all(self, manifests: Mapping[str, Json]) -> dict[str, PoolSpec]:
+        """Return the pools as the leader would accept them if these manifests, keyed by pool name, were all saved."""
+        changed = {self.file_of(name).name: render(document).encode() for name, document in manifests.items()}
+        return {pool.name: pool for pool in self._validated(self._files | changed).pools if pool.name in manifests}
+
+    def content(self, name: str) -> bytes | None:
+        """Return a pool's file as it was when the folder was read, or None if there was none."""
+        return self._files.get(self.file_of(name).name)
 
     def save(self, name: str, document: Json) -> None:
         """Create or replace a pool's file atomically."""
-        atomic_file.write(self.file_of(name), render(document).encode(), mode=0o644)
+        self.replace_all({name: render(document).encode()})
 
     def delete(self, pool: PoolSpec) -> None:
         """Delete a port forward's manifest file, after checking that the remaining files are valid without it."""
-        self.document(pool)
-        file = self.file_of(pool.name)
-        self._validated({name: data for name, data in self._files.items() if name != file.name})
-        file.unlink()
+        self.delete_all([pool])
+
+    def delete_all(self, pools: Collection[PoolSpec]) -> None:
+        """Delete the manifests of all these port forwards, or of none if another file needs or repeats one."""
+        for pool in pools:
+            self.document(pool)
+        doomed = {self.file_of(pool.name).name for pool in pools}
+        left = self._validated({name: data for name, data in self._files.items() if name not in doomed})
+        defined = {**left.retained(), **left.origins}
+        for pool in pools:
+            if file := defined.get(("EIPPool", pool.name)):
+                text = f"{self.path / file} also defines {pool.name}, which would keep its ports open"
+                raise CliError(Exit.REFUSED, f"{text}; move that file out of the folder first")
+        self.replace_all(dict.fromkeys(pool.name for pool in pools))
+
+    def replace_all(self, contents: Mapping[str, bytes | None]) -> None:
+        """Write the files of these pools, or delete those given as None. If one fails, the others are restored."""
+        with ExitStack() as undo:
+            for name, data in contents.items():
+                _put(self.file_of(name), data)
+                undo.callback(_put, self.file_of(name), self.content(name))
+            undo.pop_all()
+
+
+def _put(file: Path, data: bytes | None) -> None:
+    if data is None:
+        file.unlink(missing_ok=True)
+    else:
+        atomic_file.write(file, data, mode=0o644)

@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -90,16 +90,26 @@ def polls(env: Environment, config: Path | None, wait_s: float) -> Iterator[Json
 
 def await_outcome(env: Environment, config: Path | None, spec: PoolSpec, wait_s: float) -> Outcome:
     """Wait until the pool is served or clearly down, or `wait_s` has passed."""
+    return await_outcomes(env, config, [spec], wait_s)[0]
+
+
+def await_outcomes(env: Environment, config: Path | None, specs: Sequence[PoolSpec], wait_s: float) -> list[Outcome]:
+    """Wait until each of the pools is served or clearly down, or `wait_s` has passed."""
     print("waiting for the edge and the health check", file=sys.stderr, flush=True)
-    last, since_s = Outcome(State.PENDING), env.clock.now()
+    results, since_s = [Outcome(State.PENDING)] * len(specs), env.clock.now()
     for status in polls(env, config, wait_s):
-        before, last = last, outcome(status, spec)
-        starting = last.state is State.SERVED and any(each.endswith("probes not settled") for each in last.reasons)
-        if starting or last.state is State.PENDING or last.state is not before.state:
+        earlier, results = results, [outcome(status, spec) for spec in specs]
+        if any(map(_is_changing, earlier, results)):
             since_s = env.clock.now()
-        if (last.state is State.SERVED and not last.reasons) or env.clock.now() - since_s >= SETTLE_S:
+        perfect = all(each.state is State.SERVED and not each.reasons for each in results)
+        if perfect or env.clock.now() - since_s >= SETTLE_S:
             break
-    return last
+    return results
+
+
+def _is_changing(before: Outcome, now: Outcome) -> bool:
+    starting = now.state is State.SERVED and any(each.endswith("probes not settled") for each in now.reasons)
+    return starting or now.state is State.PENDING or now.state is not before.state
 
 
 def check_text(spec: PoolSpec, forward: Forward) -> str:

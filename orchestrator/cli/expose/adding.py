@@ -1,0 +1,131 @@
+"""Plans and saves the manifests of `bgplb expose add`. The ports of one command are saved together or not at all."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records.forwarding import PortMapping
+from orchestrator.cli.environment import CliError, Exit
+from orchestrator.cli.expose import server
+from orchestrator.cli.expose.folder import Folder, locked, render
+from orchestrator.cli.expose.progress import Outcome
+from orchestrator.intent import exposures
+from orchestrator.intent.exposures import Json, Ports
+
+
+@dataclass(frozen=True)
+class Exposure:
+    """A port range to forward to `target`, an (address, port) pair. See `exposures.configured` for the other fields."""
+
+    ports: Ports
+    target: tuple[str, int]
+    settings: Json
+    http_path: str | None
+
+
+@dataclass(frozen=True)
+class Addresses:
+    """The IP version and addresses that a command asks for. An empty address was not given."""
+
+    version: int
+    public: str
+    pool: str
+
+
+@dataclass(frozen=True)
+class Change:
+    """A pool's manifest and spec after the command, and its spec and file before, which a new pool lacks."""
+
+    document: Json
+    spec: PoolSpec
+    before: PoolSpec | None
+    content_before: bytes | None
+
+    @property
+    def summary(self) -> str:
+        """What saving does, with the target that it replaces."""
+        if self.before is None or self.before == self.spec:
+            return "unchanged" if self.before else "created"
+        old, new = self.before.forwards[0].target, self.spec.forwards[0].target
+        return (
+            "updated"
+            if old == new
+            else f"updated: {self.spec.port_mappings[0].label} goes to {new}, no longer to {old}"
+        )
+
+
+def plan(
+    folder: Folder, group: EdgeGatewaySpec, wanted: Sequence[Exposure], addresses: Addresses, own: set[str]
+) -> list[Change]:
+    """Return a validated change for each exposure, without writing. `own` are this host's addresses if it is an edge.
+
+    Raises ValueError for bad input, and CliError if a port is taken.
+    """
+    target, public = wanted[0].target[0], addresses.public
+    if target and target in {public, *(edge.endpoint for edge in group.edges)}:
+        raise ValueError(f"--to: {target} is where clients connect; give the service's address on the gateways' LAN")
+    reserved = [target, public, *own]
+    if addresses.pool and addresses.pool in reserved:
+        raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
+    manifests: dict[str, Json] = {}
+    for each in wanted:
+        private = addresses.pool or exposures.free_address(folder.intent, addresses.version, reserved)
+        ports = each.ports
+        mapping = PortMapping(server.as_seen(public, group, own), ports.protocol, ports.first, ports.last, private)
+        if existing := _existing(folder, group, mapping):
+            document = folder.document(existing)
+            if addresses.pool not in ("", current := existing.port_mappings[0].to):
+                text = f"--pool-address: {existing.name} has {current}; to change that, remove the exposure first"
+                raise CliError(Exit.REFUSED, text)
+        else:
+            if own and mapping.address in {"", *own}:
+                server.require_free(mapping, own)
+            document = exposures.manifest(_free_name(folder, mapping), group.name, mapping)
+            reserved.append(private)
+        name = document["metadata"]["name"]
+        manifests[name] = exposures.configured(document, each.target, each.settings, each.http_path)
+    before, after = {pool.name: pool for pool in folder.intent.pools}, folder.preview_all(manifests)
+    return [Change(each, after[name], before.get(name), folder.content(name)) for name, each in manifests.items()]
+
+
+def _existing(folder: Folder, group: EdgeGatewaySpec, mapping: PortMapping) -> PoolSpec | None:
+    """Return the pool that exposes these ports already. Raises CliError if one exposes only some, or more."""
+    for pool in (pool for pool in folder.intent.pools if pool.gateway_ref == group.name):
+        for other in filter(mapping.overlaps, pool.port_mappings):
+            if other.ports != mapping.ports:
+                raise CliError(
+                    Exit.REFUSED, f"{mapping.label} overlaps {other.label} of {pool.name}; remove that first"
+                )
+            return pool
+    return None
+
+
+def _free_name(folder: Folder, mapping: PortMapping) -> str:
+    name = base = exposures.pool_name(mapping)
+    copies = 1
+    while folder.file_of(name).exists():  # another group has these ports, or the file was edited to have others
+        copies += 1
+        name = f"{base[:58]}-n{copies}"
+    return name
+
+
+def save(folder: Folder, changes: Sequence[Change]) -> bool:
+    """Write the manifests that differ, and return whether there were any."""
+    contents = {each.spec.name: render(each.document).encode() for each in changes if each.spec != each.before}
+    folder.replace_all(contents)
+    return bool(contents)
+
+
+def undo_if_in_use(path: Path, changes: Sequence[Change], results: Sequence[Outcome]) -> None:
+    """Undo all changes and raise CliError if an edge reports that the port of a new exposure is in use.
+
+    The ports of a remote edge cannot be checked before the manifests are written.
+    """
+    faults = (x for each, result in zip(changes, results, strict=True) if each.before is None for x in result.faults)
+    if refusals := [f"{host}: {x['detail']}; {x['fix']}" for host, x in faults if x["kind"] == "in-use"]:
+        with locked(path) as folder:
+            ours = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]
+            folder.replace_all({each.spec.name: each.content_before for each in ours})
+        undone = "the manifest was deleted again" if len(changes) == 1 else "all manifests are as before"
+        raise CliError(Exit.REFUSED, "\n".join([*refusals, undone]))

@@ -1,0 +1,111 @@
+"""Decides which pools `bgplb expose remove` deletes. No I/O.
+
+A request is refused with CliError if a port that it may mean would stay open.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from fsm.listing import few
+from fsm.overlap import meet, span
+from fsm.records import PoolSpec
+from fsm.records.forwarding import PortRule
+from orchestrator.cli.environment import CliError, Exit
+from orchestrator.config.problems import quoted
+from orchestrator.intent import exposures
+from orchestrator.intent.exposures import Ports
+
+
+@dataclass(frozen=True)
+class OpenPorts:
+    """Ports that clients can reach through a pool."""
+
+    pool: PoolSpec
+    rule: PortRule
+
+    def __str__(self) -> str:
+        family = " over IPv6" if self.rule.version == 6 and not self.rule.address else ""
+        return f"{self.rule.label}{family} ({self.pool.name})"
+
+
+def open_ports(pools: Collection[PoolSpec]) -> Iterator[OpenPorts]:
+    """Yield the pools' port mappings, and the forwards that clients reach directly, without a mapping."""
+    for pool in pools:
+        mapped = [replace(each, address=each.to) for each in pool.port_mappings]
+        direct = (each for each in pool.forwards if not any(map(each.overlaps, mapped)))
+        yield from (OpenPorts(pool, rule) for rule in (*pool.port_mappings, *direct))
+
+
+@dataclass(frozen=True)
+class Request:
+    """The ports to close on `address` of an edge group. An empty address means `own`, the edges' known addresses."""
+
+    ranges: Sequence[Ports]
+    group: str
+    address: str
+    versions: Collection[int]
+    own: Collection[str]
+
+    def is_served_by(self, found: OpenPorts) -> bool:
+        """Return whether `found` forwards one of the requested ports."""
+        return any(self._is_similar(x, found, x.protocol) and self._reaches(found.rule) for x in self.ranges)
+
+    def select(self, pools: Collection[PoolSpec]) -> list[PoolSpec]:
+        """Return the pools that expose exactly the requested ports. Raises CliError if that would not close them."""
+        everything = list(open_ports(pools))
+        return [pool for ports in self.ranges for pool in self._select(ports, everything, pools)]
+
+    def _select(self, ports: Ports, everything: Sequence[OpenPorts], pools: Collection[PoolSpec]) -> list[PoolSpec]:
+        wanted = PortRule(self.address, ports.protocol, ports.first, ports.last, "")
+        similar = [each for each in everything if self._is_similar(ports, each, ports.protocol)]
+        exact = [each for each in similar if (each.rule.address, each.rule.ports) == (self.address, wanted.ports)]
+        if ports.implied and (udp := [each for each in everything if self._is_similar(ports, each, "udp")]):
+            numbers = ports.label.removesuffix("/tcp")
+            forms = f"{numbers}/tcp, {numbers}/udp or {numbers}/tcp+udp" if similar else f"{numbers}/udp"
+            text = f"give the protocol, as in {forms}; exposed: {few(map(str, (*similar, *udp)))}"
+            raise CliError(Exit.BAD_INPUT if similar else Exit.NOT_FOUND, text)
+        if exact:
+            if others := [each for each in similar if each not in exact and self._reaches(each.rule)]:
+                text = f"{wanted.label} is exposed more than once; remove each pool by its name"
+                raise CliError(Exit.REFUSED, f"{text}: {few(map(str, (*exact, *others)))}")
+        elif others := [each for each in similar if not self.address or each.rule.address in ("", self.address)]:
+            text = f"no exposure is exactly {wanted.label}; give the pool's name: {few(map(str, others))}"
+            raise CliError(Exit.NOT_FOUND, text)
+        elif self.address:
+            for pool in pools:
+                if any(meet(span(self.address), span(prefix)) for prefix in pool.addresses):
+                    text = f"{self.address} is an address of the pool {pool.name}, which gets all its ports"
+                    raise CliError(Exit.REFUSED, f"{text}; edit that manifest by hand")
+        return [each.pool for each in exact]
+
+    def _is_similar(self, ports: Ports, found: OpenPorts, protocol: str) -> bool:
+        rule = found.rule
+        same = (found.pool.gateway_ref, rule.protocol) == (self.group, protocol) and rule.version in self.versions
+        return same and ports.overlaps(rule.port, rule.end_port)
+
+    def _reaches(self, rule: PortRule) -> bool:
+        """Return whether the rule applies to the requested address."""
+        pair = {rule.address, self.address}
+        return len(pair) == 1 or ("" in pair and any(each in self.own for each in pair))
+
+
+def by_name(name: str, pools: Collection[PoolSpec]) -> list[PoolSpec]:
+    """Return the pool of this name, or nothing if there is none and the name cannot mean an open port."""
+    if found := [pool for pool in pools if pool.name == name]:
+        return found
+    candidates = list(open_ports(pools))
+    if ports := exposures.ports_in_name(name):
+        candidates = [
+            each
+            for each in candidates
+            if each.rule.protocol == ports.protocol and ports.overlaps(each.rule.port, each.rule.end_port)
+        ]
+    if candidates:
+        text = f"there is no pool {quoted(name)}; give one of these ports or names: {few(map(str, candidates))}"
+        raise CliError(Exit.NOT_FOUND, text)
+    return []
+
+
+def same_numbers(ranges: Collection[Ports], pools: Collection[PoolSpec]) -> list[OpenPorts]:
+    """Return what is open on these port numbers, for any protocol, address or edge group."""
+    return [each for each in open_ports(pools) if any(x.overlaps(each.rule.port, each.rule.end_port) for x in ranges)]

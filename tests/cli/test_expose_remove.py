@@ -1,0 +1,138 @@
+"""`bgplb expose remove` never succeeds while a port that the user may mean stays open."""
+
+from dataclasses import asdict, replace
+
+import pytest
+
+from fsm.records import AgentRecord, Condition, PathFault, PoolRecord
+from orchestrator.cli.expose import command
+from orchestrator.cli.expose.progress import Outcome, State
+from orchestrator.intent.folder import read_now
+from orchestrator.intent.manifests import API_VERSION
+from orchestrator.store.port import Delete
+from tests.cli.stand_ins import KEYS, POOL
+from tests.cli.test_expose import expose, files, folder, routes
+from tests.cli.test_manifests import POOL as POOL_MANIFEST
+
+__all__ = ["folder"]
+
+EDGE, EXTRA = "203.0.113.1", "203.0.113.11"
+BY_HAND = f"""\
+apiVersion: {API_VERSION}
+kind: EIPPool
+metadata: {{name: mail}}
+spec:
+  gatewayRef: edge-gateway
+  addresses: [198.51.100.8/30]
+  forwards: [{{address: 198.51.100.9, protocol: TCP, port: 25}}]
+"""
+
+
+@pytest.mark.parametrize(
+    ("exposed", "words", "code", "message"),
+    [
+        (["443"], "tcp/443", 3, "such as 443/tcp"),
+        (["443"], "https", 4, "443/tcp (expose-tcp-443)"),
+        (["443"], "HTTPS", 3, "such as 443/tcp"),
+        (["443"], "expose-tpc-443", 4, "443/tcp (expose-tcp-443)"),
+        (["27015/udp"], "27015", 4, "as in 27015/udp"),
+        (["53/tcp+udp"], "53", 3, "53/tcp+udp"),
+        (["5000-5010/udp"], "5005/udp", 4, "5000-5010/udp"),
+        (["5000-5010/udp"], "5005", 4, "5000-5010/udp"),
+        (["80,5000-5010"], "80,5005", 4, "5000-5010/tcp"),
+        (["443 --ipv6"], "expose-tcp-443", 4, "over IPv6"),
+        ([f"443 --address {EXTRA}"], "443", 4, f"{EXTRA}:443/tcp"),
+        (["443"], f"443 --address {EDGE}", 4, "expose-tcp-443"),
+        (["443", f"443 --address {EDGE}"], "443", 6, "more than once"),
+        (["443", f"443 --address {EDGE}"], f"443 --address {EDGE}", 6, "more than once"),
+        (["443", "400-500 --ipv6"], "443", 6, "400-500/tcp over IPv6"),
+        (["443"], f"443 --address {EXTRA} --ipv6", 3, "must agree"),
+        ([], "25", 4, "198.51.100.9:25/tcp (mail)"),
+        (["80"], "25 --address 198.51.100.9", 6, "edit it by hand"),
+        ([], "22 --address 192.0.2.5", 6, "the pool web"),
+    ],
+)
+def test_a_near_miss_is_refused_and_changes_nothing(folder, exposed, words, code, message):
+    (folder / "mail.yaml").write_text(BY_HAND)
+    for each in exposed:
+        expose(folder, f"{each} --to gateway")
+    before = files(folder)
+    assert message in expose(folder, f"remove {words}", code)
+    assert files(folder) == before
+
+
+@pytest.mark.parametrize(
+    ("other", "words"),
+    [("53/udp", "53/tcp"), ("53/udp", "expose-tcp-53"), (f"53/udp --address {EXTRA}", "53/tcp")],
+)
+def test_an_exact_removal_can_be_repeated_and_names_what_stays(folder, other, words):
+    expose(folder, "53/tcp --to gateway")
+    expose(folder, f"{other} --to gateway")
+    assert "still exposed: " in expose(folder, f"remove {words}")
+    expose(folder, f"remove {words}")
+    assert [label[-6:] for label in routes(folder)] == ["53/udp"]
+
+
+def test_a_copy_that_would_keep_the_pool_in_force_is_named(folder):
+    expose(folder, "80,443 --to gateway")
+    (folder / "saved.txt").write_text((folder / "expose-tcp-443.yaml").read_text())
+    before = files(folder)
+    assert "saved.txt also defines expose-tcp-443" in expose(folder, "remove 80,443", 6)
+    assert files(folder) == before
+
+
+@pytest.fixture
+def running(folder, on_stage):
+    """A site whose store holds an exposure of 443/tcp named `shop`, of which the leader has no manifest."""
+    expose(folder, "443 --to gateway")
+    spec = replace(read_now(folder).pools[0], name="shop")
+    (folder / "expose-tcp-443.yaml").unlink()
+    (folder / "pool.yaml").write_text(POOL_MANIFEST.replace("192.0.2.", "198.51.100."))
+    on_stage.put(KEYS.spec("EIPPool", "shop"), spec)
+    missing = Condition("IntentMissing", "NotInManifests", "")
+    on_stage.put(KEYS.machine("pool", "shop"), PoolRecord("shop", "Pending", conditions=(missing,)))
+    return on_stage
+
+
+@pytest.mark.parametrize("what", ["443/tcp", "shop"])
+def test_a_pool_that_outlived_its_manifest_is_pruned_and_awaited(running, bgplb, what):
+    result = bgplb("expose", "remove", what, "--wait=2")
+    assert (result.exit_code, {each.verb for each in running.leader.asked}) == (7, {"prune"})
+    assert "the pool shop remains" in result.stderr
+    running.server.commit([Delete(KEYS.spec("EIPPool", "shop")), Delete(KEYS.machine("pool", "shop"))])
+    assert bgplb("expose", "remove", what, "--wait=2").exit_code == 0
+
+
+def test_nothing_is_pruned_while_other_manifests_are_missing_too(running, folder, bgplb):
+    (folder / "pool.yaml").unlink()
+    result = bgplb("expose", "remove", "443/tcp", "--wait=2")
+    assert (result.exit_code, running.leader.asked) == (7, [])
+    assert f"also lacks EIPPool/{POOL}" in result.stderr
+
+
+def test_a_port_that_an_edited_manifest_has_not_yet_closed_is_awaited(running, folder, bgplb):
+    text = expose(folder, "8443 --to gateway --dry-run")
+    (folder / "shop.yaml").write_text(text.replace("expose-tcp-8443", "shop"))
+    running.put(KEYS.machine("pool", "shop"), PoolRecord("shop", "Pending"))
+    result = bgplb("expose", "remove", "443/tcp", "--wait=2")
+    assert result.exit_code == 7 and "443/tcp (shop) is still forwarded" in result.stderr
+
+
+@pytest.mark.parametrize("fault", ["silent", "rejects the store"])
+def test_an_edge_that_does_not_follow_the_store_may_still_forward(folder, on_stage, bgplb, fault):
+    assert bgplb("expose", "remove", "443/tcp", "--wait=2").exit_code == 0
+    if fault == "silent":
+        on_stage.store.beating.remove(KEYS.heartbeat("edge", "edge-1"))
+    else:
+        on_stage.put(KEYS.agent("edge", "edge-1"), AgentRecord("edge-1", "edge", "i", "0.1.0", refuses="emptied"))
+    result = bgplb("expose", "remove", "443/tcp", "--wait=2")
+    assert result.exit_code == 7 and "the edge edge-1 has not confirmed it" in result.stderr
+
+
+def test_a_port_in_use_on_a_remote_edge_undoes_the_whole_command(folder, bgplb, monkeypatch):
+    expose(folder, "443 --to 192.168.1.20")
+    before = files(folder)
+    in_use = Outcome(State.DOWN, faults=(("edge-1", asdict(PathFault("in-use", "the edge listens on port 22"))),))
+    monkeypatch.setattr(command, "await_outcomes", lambda *_: [in_use, Outcome(State.SERVED), Outcome(State.SERVED)])
+    assert bgplb("expose", "22,80,443", "--to=gateway").exit_code == 6
+    assert files(folder) == before
