@@ -150,9 +150,10 @@ def test_ports_of_shared_on_link_and_routed_addresses(lab):
     )
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(lambda words: expose(lab, f"{words} --wait 0"), others))
-    assert f"{SHARED}:443/tcp -> {WORKER}:443 is served by gw-" in expose(lab, f"443/tcp --to {WORKER}:443")
+    printed = expose(lab, f"443/tcp+udp --to {WORKER}:443")
+    assert all(f"{SHARED}:443/{each} -> {WORKER}:443 is served by gw-" in printed for each in ("tcp", "udp"))
     assert "port 22/tcp is in use" in expose(lab, f"20-30/tcp --to {WORKER}", code=6)
-    wait_status(lab, "OK", "7 of 7")
+    wait_status(lab, "OK", "8 of 8")
 
     assert ask(lab, SHARED, 22) == f"{EDGE} 22 {CLIENT}"
     assert ask(lab, SHARED, 444) == ask(lab, "127.0.0.1", 443, on=EDGE) == REFUSED
@@ -166,14 +167,15 @@ def test_ports_of_shared_on_link_and_routed_addresses(lab):
         assert ask(lab, *where).startswith("worker-1 443"), where
 
     service(lab, "worker-1", "stop", "last")
-    wait_status(lab, "OUTAGE", "6 of 7", f"{WORKER}:6002/udp: port unreachable")
+    wait_status(lab, "OUTAGE", "7 of 8", f"{WORKER}:6002/udp: port unreachable")
     listed = json.loads(expose(lab, "list -o json"))["exposures"]
     assert {row["ports"]: row["state"] for row in listed if row["state"] != "served"} == {"5000-5002/udp": "down"}
     assert ask(lab, SHARED, 5000, "udp").startswith("worker-1 6000")
     service(lab, "worker-1", "start", "last")
 
-    expose(lab, "remove 5000-5002/udp")
-    eventually(lambda: ask(lab, SHARED, 5000, "udp"), REFUSED)
+    assert "5000-5002/udp" in expose(lab, "remove 5001", code=4)
+    expose(lab, "remove 53,5000-5002/udp")
+    eventually(lambda: [ask(lab, SHARED, port, "udp") for port in (53, 5000)], [REFUSED] * 2)
     assert ask(lab, SHARED, 443).startswith("worker-1 443")
 
 
