@@ -15,9 +15,10 @@ from fsm.evaluate import BAD, damped, wants_hold
 from fsm.local_traffic import drain_conditions, loses
 from fsm.pool_view import PoolView, all_edges_fresh, announced_still
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord
+from fsm.redundancy import absent_on, lost_node, remember
 from fsm.service import service_conditions
 from fsm.split import detours, split_conditions
-from fsm.types import MANUAL, Heartbeat, Judgement, PoolState
+from fsm.types import MANUAL, SINGLE_GATEWAY, Heartbeat, Judgement, PoolState
 from fsm.witness import GatewayView
 from fsm.wording import shown
 
@@ -30,6 +31,8 @@ def observe(record: PoolRecord, view: PoolView) -> PoolRecord:
     standby = next(iter(ready), None)
     if record.makeshift and _last_resort_ended(record, view):
         record = replace(record, makeshift="")
+    if view.spec is not None and view.group is not None:
+        record = remember(record, view.spec, view.group, view.gateways)
     edges, found = _edges(record, view), conditions(record, view)
     addresses = record.addresses or (view.spec.addresses if view.spec else ())
     if (standby, edges, found, addresses) == (record.standby, record.edges, record.conditions, record.addresses):
@@ -45,11 +48,12 @@ def _last_resort_ended(record: PoolRecord, view: PoolView) -> bool:
 
 def conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
     """Return the status conditions that currently apply to the pool, in a fixed order."""
-    found = _standbys(record, view)
+    absent = absent_on(record, view.spec, view.gateways) if view.spec is not None else ()
+    found = _standbys(record, view, absent)
     owner = view.gateways.get(record.owner or "")
     if owner is not None and view.spec is not None:
         found += path_conditions(view.spec, owner, view.edges, view.edge_reports)
-        found += service_conditions(record.owner, view.gateways, view.node_reports)
+        found += service_conditions(record.owner, view.gateways, view.node_reports, absent)
         found += kubernetes_conditions(view.spec, owner) + drain_conditions(view.spec, owner, view.gateways)
         found += sync_conditions(view.spec, owner, view.gateways)
         found += split_conditions(record, view.spec, view.edge_reports)
@@ -151,11 +155,11 @@ def _acknowledged(report: EdgePoolReport | None, epoch: int, revision: int) -> b
     return report is not None and report.armed_plan is None and (report.epoch, report.revision) >= (epoch, revision)
 
 
-def _standbys(record: PoolRecord, view: PoolView) -> list[Condition]:
+def _standbys(record: PoolRecord, view: PoolView, absent: Sequence[str]) -> list[Condition]:
     """Return a status condition if the pool is stuck on an unfit gateway or has too few ready standby gateways.
 
-    The target of a move in progress is not a standby. A group that requires no standby, such as one with a single
-    gateway, gets a condition only if the owner is unfit.
+    The target of a move in progress is not a standby. None is missing if the group has a single gateway, or if the
+    service is `absent` from all the others, unless the group asks for more standbys than the default.
     """
     ready = candidates(record, view, (record.owner, record.target))
     if (
@@ -168,7 +172,13 @@ def _standbys(record: PoolRecord, view: PoolView) -> list[Condition]:
     if record.state == PoolState.STRANDED:
         return [Condition("NoStandby", "OwnerUnfit", "the owner is unfit and no gateway is ready")]
     wanted = view.group.standbys if view.group is not None else 1
-    if not record.owner or len(ready) >= wanted:
+    if not record.owner:
+        return []
+    alone = all(name == record.owner or name in absent for name in view.gateways)
+    if alone and wanted <= 1 and view.group is not None and not (wanted and lost_node(record, view.group)):
+        text = f"{record.owner} is the only gateway, so there is no standby"
+        return [] if absent else [Condition(SINGLE_GATEWAY, "NoOtherGateway", text)]
+    if len(ready) >= wanted:
         return []
     why = _unready_reasons(record, view, ready)
     if not ready:

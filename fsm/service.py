@@ -1,11 +1,11 @@
 """Adjusts gateway health by a pool's service health check. A check that fails on every gateway causes no failover."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from fsm.records import Condition, NodePoolReport, PoolSpec
 from fsm.records.forwarding import digest
-from fsm.types import SERVICE_DOWN, Judgement, Probe
+from fsm.types import SERVICE_ABSENT, SERVICE_DOWN, Judgement, Probe
 from fsm.witness import GatewayView
 
 SERVICE_DEGRADED = "ServiceDegraded"
@@ -58,23 +58,42 @@ def _compared(view: GatewayView, best: str) -> GatewayView:
 
 
 def service_conditions(
-    owner: str | None, gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
+    owner: str | None,
+    gateways: Mapping[str, GatewayView],
+    reports: Mapping[str, NodePoolReport],
+    absent: Collection[str] = (),
 ) -> list[Condition]:
     """Return a ServiceDown or ServiceDegraded condition unless the health check passes on every gateway in service.
 
-    `gateways` must come from `with_service`.
+    `gateways` must come from `with_service`. The service is not expected on those in `absent`, which get the
+    informational condition ServiceAbsent instead.
     """
+    found = _faults(owner, {name: view for name, view in gateways.items() if name not in absent}, reports)
+    if absent:
+        text = f"the service is not set up on every gateway: {_results(absent, gateways, reports)}"
+        found.append(Condition(SERVICE_ABSENT, "NotExpected", text))
+    return found
+
+
+def _results(names: Iterable[str], gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]) -> str:
+    """Describe the health check's result and error on each of the named gateways."""
+    by_result: dict[tuple[str, str], list[str]] = {}
+    for name in names:
+        error = reports[name].service_error if name in reports else ""
+        by_result.setdefault((gateways[name].service, f" ({error})" if error else ""), []).append(name)
+    parts = (f"{_TEXT[result]} on {', '.join(alike)}{error}" for (result, error), alike in by_result.items())
+    return f"the health check {'; '.join(parts)}"
+
+
+def _faults(
+    owner: str | None, gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
+) -> list[Condition]:
     unhealthy = {
         n: g for n, g in gateways.items() if g.service in _TEXT and (n == owner or not (g.drained or g.leaving))
     }
     if not unhealthy:
         return []
-    by_result: dict[tuple[str, str], list[str]] = {}
-    for name in sorted(unhealthy, key=lambda name: name != owner):
-        error = reports[name].service_error if name in reports else ""
-        by_result.setdefault((unhealthy[name].service, f" ({error})" if error else ""), []).append(name)
-    parts = (f"{_TEXT[result]} on {', '.join(names)}{error}" for (result, error), names in by_result.items())
-    text = f"the health check {'; '.join(parts)}"
+    text = _results(sorted(unhealthy, key=lambda name: name != owner), gateways, reports)
     if owner is None or owner not in unhealthy:
         return [Condition(SERVICE_DEGRADED, "NotPassingOnStandby", text)]
     if unhealthy[owner].service != Probe.FAILING:

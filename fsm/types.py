@@ -143,6 +143,9 @@ After a false BFD alarm the session returns within BIRD's timers of 1 to 2 s, an
 If probes fail in the meantime, the gateway is declared dead immediately.
 """
 
+SHARED_FAULT_GRACE_MS = 5000
+"""How long a gateway keeps its pools after another one has recovered from an impairment that both had."""
+
 PARTIAL_AFTER_MS = 500
 """How long edges must disagree about a gateway before that is reported. Any power cut makes them disagree briefly."""
 
@@ -175,6 +178,10 @@ class Instant:
 
 MANUAL = "ManualFailover"
 """The type of the condition that marks a pool with manual failover. It is informational, not a fault."""
+SINGLE_GATEWAY, SERVICE_ABSENT = "SingleGateway", "ServiceAbsent"
+"""Conditions: the pool's group has one gateway; the pool's service was not set up on some gateways."""
+INFORMATIONAL_CONDITIONS = frozenset({MANUAL, SINGLE_GATEWAY, SERVICE_ABSENT})
+"""Conditions that describe how a pool was set up. They are not faults."""
 SERVICE_DOWN, NO_ENDPOINTS = "ServiceDown", "NoLocalEndpoints"
 """Conditions: the pool's health check fails; the owner has no endpoint for any of the pool's Services."""
 EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN = "EdgeDown", "PathBlocked", "FamilyDown"

@@ -32,7 +32,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "The health check of {{ $labels.pool }} does not pass on every gateway"
+          summary: "The health check of {{ $labels.pool }} is unstable, or a standby has lost the service"
       - alert: BgplbStranded
         expr: max by (pool) (bgplb_pool_state{state="Stranded"}) == 1
         labels: {severity: page}
@@ -54,11 +54,11 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.pool }} has no standby: the next failure is an outage"
+          summary: "{{ $labels.pool }} has lost its standby: the next failure is an outage"
       - alert: BgplbNoPlan
         expr: >-
           bgplb_edge_pool_plan_armed == 0 and on (pool) max by (pool) (bgplb_pool_state{state="ActiveHealthy"}) == 1
-          unless on (pool) max by (pool) (bgplb_pool_condition{type="ManualFailover"}) == 1
+          unless on (pool) max by (pool) (bgplb_pool_condition{type=~"ManualFailover|SingleGateway"}) == 1
         for: 1m
         labels: {severity: ticket}
         annotations:

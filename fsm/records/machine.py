@@ -117,6 +117,12 @@ class PoolRecord:
     """The last plan that an edge executed after it was superseded: `epoch`, `target`, `edge`, `by_epoch`, `at_ms`."""
     type: str = "pool"
     schema: int = SCHEMA
+    service_passed_on: tuple[str, ...] = ()
+    """The gateways on which the pool's health check has passed; see `fsm.redundancy`."""
+    service_id: str = ""
+    """A hash of the targets to which `service_passed_on` applies; empty if the pool has no health check."""
+    had_second_node: bool = False
+    """The pool's gateways are Kubernetes Nodes, and there have been at least two."""
 
     @property
     def id(self) -> MachineId:

@@ -121,7 +121,8 @@ def _reason(record: "PoolRecord", silent: list[str]) -> str:
         return f"it is held ('bgplb pool release {record.name}' ends the hold)"
     if silent:
         return f"{few(silent)} does not report where it sends the pool"
-    no_standby = next((c.message for c in record.conditions if c.type in ("NoStandby", "DrainPending")), "")
+    causes = ("NoStandby", "DrainPending", "SingleGateway", "ServiceAbsent")
+    no_standby = next((c.message for c in record.conditions if c.type in causes), "")
     return no_standby or "its move has not finished"
 
 

@@ -137,8 +137,9 @@ def cli_config(env: Environment, path: Path | None) -> "CliConfig":
         path = default_file(env)
     if path is None:
         text = (
-            f"no configuration: none of {', '.join(DEFAULT_FILES)} is in {env.etc}; "
-            f"write {env.etc}/cli.yaml ('bgplb config example cli' shows one), or give --config"
+            "no configuration: this host is not set up yet. Run 'bgplb init' on the server, or on a gateway the "
+            f"'bgplb join' command that it prints. To manage an existing site, write {env.etc}/cli.yaml "
+            f"('bgplb config example cli' shows one) or give --config; none of {', '.join(DEFAULT_FILES)} is there"
         )
         raise CliError(Exit.BAD_INPUT, text)
     try:

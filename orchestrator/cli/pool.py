@@ -1,4 +1,4 @@
-"""`bgplb pool`: move, hold and release pools, and list their addresses.
+"""`bgplb pool`: move, hold and release pools, accept the loss of a standby, and list their addresses.
 
 A hold pauses a pool's failover until it is released.
 """
@@ -93,6 +93,20 @@ def release(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: Config
       bgplb pool release external-ip-pool-1 --reason "fibre work done"
     """
     _ask(ctx, config, "release", pool, reason, None)
+
+
+@app.command()
+def accept(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: ConfigOption = None) -> None:
+    """Accept that a pool's service no longer runs on a standby, so that the status is OK again.
+
+    A service is expected on every gateway on which its health check has passed. This drops the standbys on which the
+    check does not pass now. If it passes there later, the service is expected there again.
+
+    \b
+    Example:
+      bgplb pool accept expose-tcp-443 --reason "nginx runs only on gw-a now"
+    """
+    _ask(ctx, config, "accept", pool, reason, None)
 
 
 @app.command()

@@ -67,7 +67,7 @@ async def _check_names(store: "Store", keys: "Keys", verb: str, subject: str, ta
     pools = {kv.key.removeprefix(pools_prefix) for kv in (await store.list(pools_prefix)).items}
     if verb.startswith("gateway-"):
         _require_known(subject, gateways, "gateway")
-    elif verb in ("drain", "move", "hold", "release"):
+    elif verb in ("drain", "move", "hold", "release", "accept"):
         _require_known(subject, pools, "pool")
     if target is not None:
         _require_known(target, gateways, "gateway")

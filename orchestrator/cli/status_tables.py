@@ -8,9 +8,10 @@ from typing import Any
 
 from fsm.listing import few
 from orchestrator.cli.output import age, ago, edge_texts, headline, table
-from orchestrator.cli.status_telemetry import show_traffic, show_tunnels
+from orchestrator.cli.status_telemetry import UNKNOWN, show_traffic, show_tunnels
 from orchestrator.status.history import reason
 from orchestrator.status.units import duration
+from orchestrator.status.verdict import displayed_states, on_gateway
 
 Json = dict[str, Any]
 REASONS = 12
@@ -21,7 +22,7 @@ def show(found: Json, now_ms: int, *, wide: bool) -> None:
     """Print a status as tables. `now_ms` is the wall time, used to show ages."""
     _verdict(found, wide=wide)
     print()
-    _pools(found["pools"], now_ms, wide=wide)
+    _pools(found, now_ms, wide=wide)
     print()
     _gateways(found["gateways"], wide=wide)
     print()
@@ -55,14 +56,15 @@ def _lines(texts: Iterable[str]) -> None:
         print(textwrap.fill(text, width, initial_indent="  ", subsequent_indent="    ") if width > 20 else f"  {text}")
 
 
-def _pools(pools: Sequence[Json], now_ms: int, *, wide: bool) -> None:
+def _pools(found: Json, now_ms: int, *, wide: bool) -> None:
+    states, no_standby = displayed_states(found), UNKNOWN if on_gateway(found) else "none"
     columns = ["POOL", "STATE", "OWNER", "STANDBY", "LAST MOVE"]
     if wide:
         columns[4:4] = ["EPOCH", "PREFIXES", "EDGES"]
         columns += ["FROM", "CAUSE", "SUPERSEDED PLAN"]
     rows = []
-    for pool in pools:
-        row = [pool["name"], pool["state"], pool["owner"], pool["standby"] or "none"]
+    for pool in found["pools"]:
+        row = [pool["name"], states[pool["name"]], pool["owner"], pool["standby"] or no_standby]
         if wide:
             row += [pool["epoch"], pool["prefixes"], edge_texts(pool["edges"])]
         row.append(move_text(pool["last_move"], now_ms))

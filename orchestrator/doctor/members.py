@@ -10,13 +10,36 @@ from orchestrator.doctor.files import SOON_DAYS
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 from orchestrator.doctor.network import path_faults
 from orchestrator.status.units import count
-from orchestrator.status.verdict import NO_EVIDENCE
+from orchestrator.status.verdict import Layer, Reason, ranked_reasons
 from orchestrator.store.election import ROLE
 
 Json = dict[str, Any]
 UNITS = {ROLE: "bgplb-orchestrator", "edge": "bgplb-edge-agent", "node": "bgplb-node-agent"}
 UNPROVEN = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
 RENEW = "bgplb pki renew; copy the new files to that host, no restart needed"
+MIN_MTU = 1280
+WIREGUARD_OVERHEAD = {4: 60, 6: 80}
+"""Bytes that a tunnel adds to a packet, by the IP version of the path."""
+CONDITION_FIXES = {
+    "ServiceDown": "start the service, or correct the target; it must accept connections from the gateways",
+    "ServiceDegraded": "repair the service there; if you removed it on purpose: bgplb pool accept POOL --reason TEXT",
+    "NoStandby": "repair or undrain the other gateway; to do without it, see docs/health.md#without-a-standby",
+    "FewStandbys": "repair or undrain the gateways named above, add another, or lower 'standbys' in the EdgeGateway",
+    "NoLocalEndpoints": "start a pod of the Service on a gateway",
+    "OrderAwaited": "bgplb pool move POOL --to GATEWAY --reason TEXT",
+    "OwnerUnfit": "repair the owner, or let the pool fail over: bgplb pool release POOL --reason TEXT",
+    "Damped": "'bgplb history' shows why it moved",
+    "held": "bgplb pool release POOL --reason TEXT",
+}
+LAYER_FIXES = {
+    Layer.CONFIGURATION: "correct what the message names; on a host that it names, 'bgplb doctor' says more",
+    Layer.ETCD: "on that host: systemctl status etcd",
+    Layer.ORCHESTRATOR: f"on each orchestrator's host: systemctl status {UNITS[ROLE]}",
+    Layer.PROBE: UNPROVEN,
+    Layer.POOL: "'bgplb status -o wide' and 'bgplb history' show the details",
+    Layer.EGRESS: "'bgplb egress status' shows the details",
+    Layer.CONSEQUENCE: "this follows from a fault above, and ends with it",
+}
 
 
 def check_others(found: Json, now_ms: int) -> Iterator[Finding]:
@@ -27,10 +50,10 @@ def check_others(found: Json, now_ms: int) -> Iterator[Finding]:
     faults = list(path_faults(found))
     yield from faults
     shown = {f"{fault.part}: {fault.text}" for fault in faults}
-    for reason in (reason for reason in verdict["reasons"] if reason not in shown):
-        probe_blocked = any(text in reason for one in found["gateways"] for text in one.get("unproven", ()))
-        probe_blocked |= reason.endswith(NO_EVIDENCE)
-        yield fail("status", reason, UNPROVEN if probe_blocked else "run 'bgplb doctor' on the host named above")
+    for reason in ranked_reasons(found) if verdict["reasons"] else ():
+        if reason.text not in shown:
+            yield fail("status", reason.text, _fix(reason))
+    yield from (ok("note", note) for note in verdict.get("notes", ()))
     agents = found.get("agents", [])  # absent in the status of older daemons
     for agent in agents:
         yield from _agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))
@@ -40,7 +63,29 @@ def check_others(found: Json, now_ms: int) -> Iterator[Finding]:
         small = [name for name, seen in edge["gateways"].items() if _loses_large(seen)]
         if small:
             text = f"large packets from {edge['name']} to {few(small)} are lost, small ones arrive"
-            yield warn("mtu", text, "lower tunnel.mtu in the EdgeGateway, or ask the provider what it filters")
+            yield warn("mtu", text, _mtu_fix(edge.get("mtu")))
+
+
+def _fix(reason: Reason) -> str:
+    """Return what to do about one reason of the verdict."""
+    if reason.condition in CONDITION_FIXES:
+        return CONDITION_FIXES[reason.condition]
+    if reason.layer is Layer.DEAD_GATEWAY:
+        return (
+            f"check the power and uplink of {reason.host}, then run 'bgplb doctor' there; "
+            f"if it is gone for good: bgplb gateway remove {reason.host}"
+        )
+    return LAYER_FIXES.get(reason.layer) or f"run 'bgplb doctor' on {reason.host}"
+
+
+def _mtu_fix(mtu: int | None) -> str:
+    """Return what to do about lost large packets. `mtu` is the tunnels' MTU, if the status has it."""
+    if mtu is None or mtu > MIN_MTU:
+        return f"lower tunnel.mtu in the EdgeGateway (at least {MIN_MTU}), or ask the provider what it filters"
+    return (
+        f"tunnel.mtu is at its minimum, so the path must carry UDP packets of {mtu + WIREGUARD_OVERHEAD[4]} bytes "
+        f"({mtu + WIREGUARD_OVERHEAD[6]} over IPv6): check the MTU of the router and of any VPN, or ask the provider"
+    )
 
 
 def _agent(agent: Json, now: datetime) -> Iterator[Finding]:

@@ -10,7 +10,8 @@ from fsm.listing import few
 from fsm.overlap import span
 from fsm.places import DesiredPlace
 from fsm.records import EdgeGatewaySpec, GatewayWitness, LabelRequirement, PoolRecord, PoolSpec, Tunnel
-from fsm.types import MANUAL, UNSERVED_CONDITIONS, PoolState, Probe, Session
+from fsm.redundancy import lost_node
+from fsm.types import INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, PoolState, Probe, Session
 from fsm.witness import GatewayView, view_gateway
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.address_ranges import given_out, held_out, left
@@ -57,8 +58,8 @@ def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
     pending = next((c for c in found if c.type == NOT_ANNOUNCED), None)
     announced = served and record.announce and state != S.IDLE and pending is None
     why = pending.message if pending is not None else owner
-    # `Advertised` covers the first; the second is no fault.
-    faults = [c for c in found if c.type not in (NOT_ANNOUNCED, MANUAL)]
+    # `Advertised` covers NOT_ANNOUNCED.
+    faults = [c for c in found if c.type not in (NOT_ANNOUNCED, *INFORMATIONAL_CONDITIONS)]
     text = "; ".join(f"{c.type}: {c.message or c.reason}" for c in faults) or "no problems"
     outage = next((c for c in found if c.type in UNSERVED_CONDITIONS), None)
     ready = (False, outage.type, outage.message) if served and outage else (served, str(state), owner)
@@ -137,7 +138,9 @@ def group_status(known: Knowledge, name: str, generation: int, problems: Sequenc
     else:
         not_ready = [gateway for gateway in named if gateway not in ready]
         text = f"not ready: {few(not_ready)}" if not_ready else "all gateways are ready"
-        few_left = len(ready) < 1 + group.standbys
+        pools = (known.pools.get(pool) for pool, spec in known.pool_specs().items() if spec.gateway_ref == name)
+        single = len(named) == 1 == group.standbys and not any(pool and lost_node(pool, group) for pool in pools)
+        few_left = len(ready) < (1 if single else 1 + group.standbys)
         conditions = [
             condition("Ready", bool(ready), "GatewayReady" if ready else "NoGatewayReady", text, generation),
             condition("Degraded", few_left, "FewGateways" if few_left else "GatewayReady", text, generation),

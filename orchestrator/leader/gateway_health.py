@@ -3,12 +3,20 @@
 Pools that need the same address families and features share one tracker.
 """
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 
 from fsm.features import Needs, restricted
 from fsm.records import EdgeGatewaySpec
-from fsm.types import FLAP_MOVE_AFTER_MS, PARTIAL_AFTER_MS, PARTIAL_MOVE_AFTER_MS, SUSPECT_MOVE_AFTER_MS, Judgement
+from fsm.types import (
+    FLAP_MOVE_AFTER_MS,
+    PARTIAL_AFTER_MS,
+    PARTIAL_MOVE_AFTER_MS,
+    SHARED_FAULT_GRACE_MS,
+    SUSPECT_MOVE_AFTER_MS,
+    Judgement,
+)
 from fsm.witness import IS_DOWN, GatewayView, World, restless, view_gateway
 from orchestrator.store.rate_limit import Pace
 
@@ -32,6 +40,8 @@ class GatewayHealth:
         self._partial_since_s: dict[str, float] = {}
         self._failing_since_s: dict[str, float] = {}
         self._flap_since_s: dict[str, float] = {}
+        self._shared: dict[str, tuple[float, tuple[str, ...]]] = {}
+        """For each gateway, when it last had the same impairments as another while none was ready, and which."""
         self._rate_limit = Pace()
         self._usable: set[str] = set()
 
@@ -44,6 +54,7 @@ class GatewayHealth:
         self.restless = set()
         evaluated = self._evaluate(group, world)
         standby = any(view.ready for view in evaluated.values())
+        evaluated = self._await_shared_recovery(evaluated, now, standby)
         views = {
             name: self._damp_flapping(self._hold_down(view, now, standby), now) for name, view in evaluated.items()
         }
@@ -82,6 +93,22 @@ class GatewayHealth:
             self._evaluated = inputs, views
         aged = ((name, sight.age_s) for name, sight in zip(group.gateways, nodes, strict=True))
         return {n: replace(views[n], suspect_s=age_s) if views[n].suspect_s else views[n] for n, age_s in aged}
+
+    def _await_shared_recovery(
+        self, views: dict[str, GatewayView], now: float, standby: bool
+    ) -> dict[str, GatewayView]:
+        """Return the gateways' health, with an impairment hidden for a while after it has ended on another gateway.
+
+        When a shared fault ends, the probes notice that one by one, and a move would reset connections needlessly.
+        """
+        impaired = {name: view.lacking for name, view in views.items() if view.judgement is Judgement.IMPAIRED}
+        self._shared = {name: shared for name, shared in self._shared.items() if shared[1] == impaired.get(name)}
+        if not standby:
+            counts = Counter(impaired.values())
+            self._shared |= {name: (now, lacking) for name, lacking in impaired.items() if counts[lacking] > 1}
+            return views
+        waiting = (name for name, (at_s, _) in self._shared.items() if now - at_s < SHARED_FAULT_GRACE_MS / 1000)
+        return views | {name: replace(views[name], judgement=Judgement.NONE) for name in waiting}
 
     def _damp_flapping(self, view: GatewayView, now: float) -> GatewayView:
         """Return a gateway's health, marked unusable while the readiness that the gateway reports is flapping.

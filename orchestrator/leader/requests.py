@@ -12,7 +12,8 @@ from fsm.places import DesiredPlace, MachineId, SpecPlace
 from fsm.policy.table import PolicyEvent, PolicyState, Trigger
 from fsm.pool_view import PoolView
 from fsm.records import GatewayDrain, PoolRecord, Request, Silence
-from fsm.types import MANUAL, PoolState
+from fsm.redundancy import lost_node, lost_on
+from fsm.types import MANUAL, PoolState, Probe
 from orchestrator.leader import egress
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.keys import DRAIN_KIND
@@ -55,7 +56,7 @@ def decide(request: Request, known: Knowledge, views: Mapping[MachineId, PoolVie
         return _reassign(request, known)
     if request.verb == "egress-forget":
         return _forget(request, known)
-    if request.verb not in ("drain", "move", "hold", "release"):
+    if request.verb not in ("drain", "move", "hold", "release", "accept"):
         return refuse(f"unknown request {request.verb!r}")
     record, view = known.pools.get(request.subject), views.get(MachineId("pool", request.subject))
     if record is None or view is None:
@@ -66,6 +67,8 @@ def decide(request: Request, known: Knowledge, views: Mapping[MachineId, PoolVie
         return _move(request, record, view)
     if request.verb == "hold":
         return _hold(request, record)
+    if request.verb == "accept":
+        return _accept(record, view)
     return _release(request, record, view)
 
 
@@ -119,6 +122,24 @@ def _release(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     ends = record.state == PoolState.HELD and not by_manifest
     event = Event(PoolEvent.HOLD_RELEASED, _cause(request)) if ends else None
     return Decision(True, f"pool {record.name} is released{rest}", event, replace(record, hold_request=""))
+
+
+def _accept(record: PoolRecord, view: PoolView) -> Decision:
+    """Stop expecting the standbys that the pool has lost. One that returns is expected again."""
+    if view.group is not None and lost_node(record, view.group):
+        answer = f"pool {record.name} no longer expects a second gateway"
+        return Decision(True, answer, record=replace(record, had_second_node=False))
+    lost = lost_on(record, view.spec, view.gateways) if view.spec is not None else ()
+    if lost:
+        kept = tuple(name for name in record.service_passed_on if name not in lost)
+        answer = f"pool {record.name} no longer expects its service on {few(lost)}"
+        return Decision(True, answer, record=replace(record, service_passed_on=kept))
+    owner = view.gateways.get(record.owner or "")
+    if owner is None or owner.service in (Probe.FAILING, Probe.DOUBTFUL, Probe.UNKNOWN):
+        return refuse(f"pool {record.name} has no owner on which its health check passes; see 'bgplb status'")
+    if gone := [name for name, gateway in view.gateways.items() if not gateway.heard]:
+        return refuse(f"{few(gone)} is not reporting; if it is gone for good, see 'bgplb gateway remove --help'")
+    return Decision(True, f"pool {record.name} has not lost its service on any gateway; nothing changed")
 
 
 def _gateway(request: Request, known: Knowledge) -> Decision:

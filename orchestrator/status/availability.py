@@ -11,14 +11,15 @@ from fsm.availability import for_pool, kubernetes_conditions, path_conditions
 from fsm.features import Needs, gateways_for, needs_of, restricted
 from fsm.local_traffic import ENDPOINTS_MISSING
 from fsm.records import EdgeGatewaySpec, PoolRecord
+from fsm.redundancy import absent_on, expected_on, lost_on
 from fsm.service import SERVICE_DEGRADED, service_conditions
 from fsm.shared_ports import SERVICE_REFUSED
 from fsm.split import SPLIT, split_conditions
-from fsm.types import UNSERVED_CONDITIONS, Heartbeat, Probe
+from fsm.types import SERVICE_ABSENT, UNSERVED_CONDITIONS, Heartbeat, Probe
 from fsm.witness import GatewayView, World, view_gateway
 from orchestrator.store.cache import Knowledge
 
-_DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, ENDPOINTS_MISSING, SERVICE_REFUSED, SPLIT}
+_DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, SPLIT}
 
 
 class Availability:
@@ -33,7 +34,8 @@ class Availability:
 
         `owner_judgement` is that gateway's health for the features this pool needs. `observed` is False if neither an
         edge nor the gateway is reporting. `health_check` is the result of the pool's service check there, if it has
-        one.
+        one. The service is expected on the gateways in `service_expected_on`, and has stopped working on the standbys
+        in `service_lost_on`.
         """
         spec = self._known.pool_specs().get(record.name)
         group = self._known.groups().get(spec.gateway_ref) if spec is not None else None
@@ -47,17 +49,21 @@ class Availability:
         edges = [edge.name for edge in group.edges]
         conditions = [
             *path_conditions(spec, owner, edges, self._known.said_by_edges(record.id, edges)),
-            *service_conditions(record.owner, gateways, reports),
+            *service_conditions(record.owner, gateways, reports, absent_on(record, spec, gateways)),
             *kubernetes_conditions(spec, owner),
             *split_conditions(record, spec, self._known.said_by_edges(record.id, edges)),
             *(each for each in record.conditions if each.type not in _DERIVED),
         ]
-        return {
+        found: dict[str, Any] = {
             "conditions": [asdict(condition) for condition in conditions],
             "owner_judgement": str(owner.judgement),
             "observed": bool(owner.by_edge) or owner.heard,
-            **({"health_check": str(owner.service)} if owner.service else {}),
         }
+        if owner.service:
+            found["health_check"] = str(owner.service)
+            found["service_expected_on"] = list(expected_on(record, spec, gateways))
+            found["service_lost_on"] = list(lost_on(record, spec, gateways))
+        return found
 
     def unproven(self, gateway: GatewayView, group: EdgeGatewaySpec) -> list[str]:
         """Return warnings about a gateway that is ready but whose connectivity is not fully confirmed.

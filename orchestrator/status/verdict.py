@@ -3,12 +3,25 @@
 The input is the JSON of `orchestrator.status.view.status`, so the result is the same for etcd and a daemon's cache.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
-from enum import StrEnum
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from enum import IntEnum, StrEnum, auto
+from typing import Any, NamedTuple
 
 from fsm.listing import few
-from fsm.types import MANUAL, NOT_MAPPED, PATH_BLOCKED, UNSERVED_CONDITIONS, Judgement, PoolState, Probe, family_of
+from fsm.types import (
+    EDGE_DOWN,
+    INFORMATIONAL_CONDITIONS,
+    MANUAL,
+    NOT_MAPPED,
+    PATH_BLOCKED,
+    SERVICE_DOWN,
+    SINGLE_GATEWAY,
+    UNSERVED_CONDITIONS,
+    Judgement,
+    PoolState,
+    Probe,
+    family_of,
+)
 from orchestrator.status.units import count, duration
 
 Json = dict[str, Any]
@@ -18,12 +31,44 @@ class Word(StrEnum):
     """Verdict severity, from best to worst."""
 
     OK = "OK"
+    """Everything works as it was set up, which may be without a standby."""
     DEGRADED = "DEGRADED"
     """Every pool is served, but something is impaired: the next failure may cause a long outage."""
     UNKNOWN = "UNKNOWN"
     """The data is stale, or there is no evidence that a pool is served."""
     OUTAGE = "OUTAGE"
     """At least one pool is not served."""
+
+
+class Layer(IntEnum):
+    """What a reason is about. A fault tends to cause faults in later layers, so reasons are listed in this order."""
+
+    CONFIGURATION = auto()
+    EDGE = auto()
+    DEAD_GATEWAY = auto()
+    GATEWAY_PATH = auto()
+    GATEWAY = auto()
+    ETCD = auto()
+    ORCHESTRATOR = auto()
+    PROBE = auto()
+    POOL = auto()
+    EGRESS = auto()
+    CONSEQUENCE = auto()
+
+
+class Reason(NamedTuple):
+    """One reason why the verdict is not OK."""
+
+    layer: Layer
+    text: str
+    brief: str = ""
+    """A short form for the summary line, if `text` has details."""
+    host: str = ""
+    """The edge or gateway that it is about."""
+    condition: str = ""
+    """The type of the pool condition that it reports."""
+    decisive: bool = False
+    """It explains why a pool is not served, or may not be. Such reasons precede all others."""
 
 
 OLD_MS = 5000
@@ -33,39 +78,67 @@ UNSERVED = frozenset({PoolState.PENDING, PoolState.STRANDED, PoolState.FAILURE_D
 WELL = frozenset({"up", "passing", "fresh", "unseen"})
 DOWN = frozenset({Judgement.DEAD, Judgement.UNFIT})
 NO_EVIDENCE = "and no healthCheck is known to pass"
+CAUSE_LENGTH = 100
+"""The most characters of the summary line that its cause may take."""
+
+_CONSEQUENCES = frozenset(
+    {"NoStandby", "FewStandbys", "Makeshift", "Damped", "EdgeUnreachable", "Suspect", "Impaired", "OwnerUnfit"}
+)
+"""Pool conditions that follow from a fault which has a reason of its own."""
+_BRIEF = {
+    SERVICE_DOWN: "the service of {} is down",
+    "ServiceDegraded": "the health check of {} does not pass on every gateway",
+    "NoStandby": "there is no standby for {}",
+    "FlowsUnprotected": "conntrack sync for {} is impaired",
+    "held": "{} is held",
+}
 
 
 def verdict(found: Json) -> Json:
     """Return the site's overall health from its status JSON: severity (`word`), summary (`text`), `reasons`, `notes`.
 
-    A reason says why the severity is not OK. A note is worth knowing but never changes the severity.
+    A reason says why the severity is not OK, and the root cause comes first. `cause` is its short form, with which the
+    summary begins. A note is worth knowing but never changes the severity.
     """
-    return _assessment(found) | {"notes": _notes(found)}
-
-
-def _notes(found: Json) -> list[str]:
-    """Return the verdict's notes, starting with those that the status JSON carries under `notes`."""
-    return [*found.get("notes", [])]
-
-
-def _assessment(found: Json) -> Json:
     if found["store"]["age_ms"] < 0:
-        text = "No data yet: etcd has not been read since startup."
-        return {"word": str(Word.UNKNOWN), "text": text, "reasons": found.get("problems", [])}
-    pools = [pool for pool in found["pools"] if pool["state"] != PoolState.TERMINATING]
-    stale = found["store"]["age_ms"] > OLD_MS
-    reasons = [*found.get("problems", []), *_pool_reasons(pools, found)]
-    reasons += _egress_reasons(found.get("tenants", {}))
-    if not stale:  # in a stale cache every heartbeat looks overdue
-        reasons += [*_path_reasons(found), *_gateway_reasons(found), *_daemon_reasons(found)]
-    reasons += [f"etcd {member} does not answer" for member in found.get("etcd", {}).get("silent", [])]
-    word = Word.DEGRADED if reasons else Word.OK
-    if found.get("machine", {}).get("role") == "node":
+        text, problems = "No data yet: etcd has not been read since startup.", found.get("problems", [])
+        return {"word": str(Word.UNKNOWN), "text": text, "cause": "", "reasons": problems, "notes": []}
+    reasons = ranked_reasons(found)
+    word, text = _summary(found, Word.DEGRADED if reasons else Word.OK)
+    cause = _shortened(reasons[0].brief or reasons[0].text) if reasons else ""
+    text = f"{cause}; {text}" if cause else text
+    if _is_stale(found):
+        word = max(word, Word.UNKNOWN, key=list(Word).index)
+        text = f"As of {duration(found['store']['age_ms'] // 1000 * 1000)} ago: {text}"
+    texts = [reason.text for reason in reasons]
+    return {"word": str(word), "text": text, "cause": cause, "reasons": texts, "notes": _notes(found)}
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= CAUSE_LENGTH else f"{text[: CAUSE_LENGTH - 3].rpartition(' ')[0]}..."
+
+
+def _is_stale(found: Json) -> bool:
+    return bool(found["store"]["age_ms"] > OLD_MS)
+
+
+def on_gateway(found: Json) -> bool:
+    """Return whether this is a gateway's local status, which knows nothing about other gateways."""
+    return bool(found.get("machine", {}).get("role") == "node")
+
+
+def _pools(found: Json) -> list[Json]:
+    return [pool for pool in found["pools"] if pool["state"] != PoolState.TERMINATING]
+
+
+def _summary(found: Json, word: Word) -> tuple[Word, str]:
+    """Return the severity, at least `word`, and sentences on which pools are served and what a failure would do."""
+    pools = _pools(found)
+    if on_gateway(found):
         announced = sum(pool["owner"] is not None for pool in pools)
-        text = f"{found['machine']['name']} announces {announced} of {count(len(pools), 'pool')}"
-        return {"word": str(word), "text": f"{text}.", "reasons": reasons}
+        return word, f"{found['machine']['name']} announces {announced} of {count(len(pools), 'pool')}."
     lost = lost_pools(found)
-    unseen = set() if stale else {pool["name"] for pool in pools if not pool.get("observed", True)} - set(lost)
+    unseen = {pool["name"] for pool in pools if not (pool.get("observed", True) or _is_stale(found))} - set(lost)
     unconfirmed = unconfirmed_pools(found)
     unreadable = found.get("unreadable_pools", ())
     text = f"{len(pools) - len({*lost, *unseen, *unconfirmed})} of {len(pools) + len(unreadable)} pools served"
@@ -73,25 +146,65 @@ def _assessment(found: Json) -> Json:
         word, text = Word.UNKNOWN, f"{text}, this version can't read {few(unreadable)}"
     if unconfirmed:
         word, text = Word.UNKNOWN, f"{text}, cannot confirm that clients can connect to {few(unconfirmed)}"
-        owners = few(set(unconfirmed.values()))
-        reasons.insert(0, f"{few(unconfirmed)}: the TCP probe (port 443) does not pass through {owners}, {NO_EVIDENCE}")
     if unseen:
         word, text = Word.UNKNOWN, f"{text}, neither an edge nor the owner reports on {few(unseen)}"
     if lost:
         word, text = Word.OUTAGE, f"{text}, nobody serves {few(lost)}"
-    if stale:
-        word = max(word, Word.UNKNOWN, key=list(Word).index)
-        text = f"As of {duration(found['store']['age_ms'] // 1000 * 1000)} ago: {text}"
     down = unseen | set(unconfirmed) | {pool["name"] for pool in pools if _is_cut_off(pool)}
     ahead = _outlook([pool for pool in pools if pool["name"] not in down], found)
-    return {"word": str(word), "text": ". ".join([text, *ahead, *_legacy_sync(found)]) + ".", "reasons": reasons}
+    return word, ". ".join([text, *ahead, *_legacy_sync(found)]) + "."
+
+
+def _notes(found: Json) -> list[str]:
+    """Return the verdict's notes, starting with those that the status JSON carries under `notes`."""
+    notes = [*found.get("notes", [])]
+    if on_gateway(found):
+        notes.append("a gateway does not know the standby; 'bgplb status' on an orchestrator's host shows it")
+    names: dict[str, list[str]] = {}
+    for pool in _pools(found):
+        for condition in pool["conditions"]:
+            if condition["type"] == SINGLE_GATEWAY:
+                notes.append(condition["message"])
+            elif condition["type"] in INFORMATIONAL_CONDITIONS - {MANUAL}:
+                names.setdefault(condition["message"], []).append(pool["name"])
+        if gone := pool.get("service_lost_on"):
+            command = f"bgplb pool accept {pool['name']} --reason TEXT"
+            notes.append(f"if the service was removed from {few(gone)} on purpose, run: {command}")
+    return [*dict.fromkeys(notes), *(f"{few(pools)}: {text}" for text, pools in names.items())]
+
+
+def ranked_reasons(found: Json) -> list[Reason]:
+    """Return the reasons why the site is not OK: first those that explain an outage, and causes before consequences."""
+    unserved = set() if on_gateway(found) else set(lost_pools(found))
+    lost = [pool for pool in found["pools"] if pool["name"] in unserved]
+    reasons = [Reason(Layer.CONFIGURATION, problem) for problem in found.get("problems", [])]
+    if not _is_stale(found):  # in a stale cache every heartbeat looks overdue
+        reasons += [*_daemon_reasons(found, lost), *_path_reasons(found, lost), *_gateway_reasons(found, lost)]
+    for member in found.get("etcd", {}).get("silent", []):
+        reasons.append(Reason(Layer.ETCD, f"etcd {member} does not answer", decisive=_is_stale(found)))
+    reasons += _pool_reasons(found)
+    reasons += [Reason(Layer.EGRESS, text) for text in _egress_reasons(found.get("tenants", {}))]
+    if unconfirmed := unconfirmed_pools(found):
+        brief = f"the TCP probe (port 443) does not pass through {few(set(unconfirmed.values()))}"
+        reasons.append(Reason(Layer.PROBE, f"{few(unconfirmed)}: {brief}, {NO_EVIDENCE}", brief, decisive=not lost))
+    return sorted(reasons, key=lambda reason: (not reason.decisive, reason.layer))
+
+
+def displayed_states(found: Json) -> dict[str, str]:
+    """Map each pool to its state for display. If it looks healthy but is not served, the fault takes its place."""
+    lost = set() if on_gateway(found) else set(lost_pools(found))
+    states = {}
+    for pool in found["pools"]:
+        faults = (each["type"] for each in pool["conditions"] if each["type"] in UNSERVED_CONDITIONS)
+        misleading = pool["name"] in lost and pool["state"] == PoolState.ACTIVE_HEALTHY
+        states[pool["name"]] = next(faults, "OwnerDown") if misleading else pool["state"]
+    return states
 
 
 def lost_pools(found: Json) -> list[str]:
     """Return the names of the pools that are not served."""
     health = {gateway["name"]: gateway["judgement"] for gateway in found["gateways"]}
-    pools = (pool for pool in found["pools"] if pool["state"] != PoolState.TERMINATING)
-    return [pool["name"] for pool in pools if _is_lost(pool, health.get(pool["owner"], ""))]
+    return [pool["name"] for pool in _pools(found) if _is_lost(pool, health.get(pool["owner"], ""))]
 
 
 def unconfirmed_pools(found: Json) -> dict[str, str]:
@@ -126,8 +239,7 @@ def _is_lost(pool: Json, owner: str) -> bool:
     if pool["state"] in UNSERVED or pool["owner"] is None or _is_cut_off(pool):
         return True
     owner = pool.get("owner_judgement") or owner
-    makeshift = any(condition["type"] == "Makeshift" for condition in pool["conditions"])
-    return owner == Judgement.DEAD or (owner in DOWN and not makeshift)
+    return owner == Judgement.DEAD or (owner in DOWN and not _has(pool, "Makeshift"))
 
 
 def _is_cut_off(pool: Json) -> bool:
@@ -138,7 +250,7 @@ def _outlook(pools: Sequence[Json], found: Json) -> list[str]:
     """Return sentences that say whether the given pools would fail over if their current gateway failed."""
     served = [pool for pool in pools if pool["owner"] and pool["state"] not in UNSERVED]
     held = [pool["name"] for pool in served if pool["state"] == PoolState.HELD]
-    manual = [pool["name"] for pool in served if any(each["type"] == MANUAL for each in pool["conditions"])]
+    manual = [pool["name"] for pool in served if _has(pool, MANUAL)]
     unprotected = {str(pool["owner"]) for pool in served if pool["standby"] is None and pool["name"] not in manual}
     ahead = f"he next failure of {few(unprotected)} is an outage"
     # An edge's local status knows only its own failover plans, not what a leader would do.
@@ -171,22 +283,38 @@ def _legacy_sync(found: Json) -> list[str]:
     return [f"Conntrack sync with {few(peers)} is unencrypted until the upgrade is complete"] if peers else []
 
 
-def _pool_reasons(pools: Iterable[Json], found: Json) -> list[str]:
-    """Return one message for each distinct pool problem, such as a missing standby, naming the affected pools.
+def _pool_reasons(found: Json) -> list[Reason]:
+    """Return one reason for each distinct pool problem, such as a missing standby, naming the affected pools.
 
-    Conditions that the verdict explains elsewhere are omitted: manual failover, a blocked path (listed under its host),
-    and a missing standby when the unready gateways are listed.
+    Conditions that the verdict explains elsewhere are omitted: informational ones, a blocked path (listed under its
+    host), and a missing standby when the unready gateways are listed.
     """
-    names: dict[str, list[str]] = {}
-    omitted = {MANUAL, PATH_BLOCKED} | ({"NoStandby"} if _gateway_reasons(found) else set())
-    for pool in pools:
+    names: dict[tuple[str, str], list[str]] = {}
+    unready = any(map(trouble, found["gateways"]))
+    omitted = {*INFORMATIONAL_CONDITIONS, PATH_BLOCKED} | ({"NoStandby"} if unready else set())
+    for pool in _pools(found):
         for condition in pool["conditions"]:
             if condition["type"] not in omitted or condition.get("reason") == NOT_MAPPED:
-                text = f"{condition['type']}: {condition['message'] or condition['reason']}"
-                names.setdefault(text, []).append(pool["name"])
+                key = condition["type"], condition["message"] or condition["reason"]
+                names.setdefault(key, []).append(pool["name"])
         if pool["state"] == PoolState.HELD:
-            names.setdefault(f"held: {pool['cause']}", []).append(pool["name"])
-    return [f"{few(pools)}: {text}" for text, pools in names.items()]
+            names.setdefault(("held", pool["cause"]), []).append(pool["name"])
+    drained = [gateway["name"] for gateway in found["gateways"] if gateway["drained"]]
+    briefs = _BRIEF | ({"NoStandby": f"gateway {few(drained)} is drained"} if drained else {})
+    return [
+        Reason(
+            Layer.CONSEQUENCE if kind in _CONSEQUENCES else Layer.POOL,
+            f"{few(pools)}: {kind}: {message}",
+            briefs.get(kind, "").replace("{}", few(pools)),
+            condition=kind,
+            decisive=kind in UNSERVED_CONDITIONS or kind in ("OwnerUnfit", "OrderAwaited"),
+        )
+        for (kind, message), pools in names.items()
+    ]
+
+
+def _has(pool: Json, condition: str) -> bool:
+    return any(each["type"] == condition for each in pool["conditions"])
 
 
 def trouble(gateway: Json) -> str:
@@ -198,19 +326,38 @@ def trouble(gateway: Json) -> str:
     return f"not ready: {', '.join(gateway['not_ready']) or gateway['judgement']}"
 
 
-def _gateway_reasons(found: Json) -> list[str]:
-    """Return a message for each in-service gateway in the status JSON that is dead or not ready to take a pool."""
-    return [f"gateway {one['name']} is {why}" for one in found["gateways"] if (why := trouble(one))]
+def _gateway_reasons(found: Json, lost: Sequence[Json]) -> Iterator[Reason]:
+    """Yield a reason for each in-service gateway that is dead or not ready. `lost` are the unserved pools."""
+    for gateway in found["gateways"]:
+        if why := trouble(gateway):
+            name, dead = gateway["name"], gateway["judgement"] == Judgement.DEAD
+            layer, brief = (Layer.DEAD_GATEWAY, "dead") if dead else (Layer.GATEWAY, "not ready")
+            decisive = any(_is_missed_by(pool, gateway) for pool in lost)
+            yield Reason(layer, f"gateway {name} is {why}", f"gateway {name} is {brief}", name, decisive=decisive)
 
 
-def _path_reasons(found: Json) -> list[str]:
-    """Return a message for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
-    hosts = ((role, host) for role in ("edge", "gateway") for host in found[f"{role}s"])
-    return [
-        f"{role} {host['name']}: {text}"
-        for role, host in hosts
-        for text in (*(fault["detail"] for fault in host.get("faults", [])), *host.get("unproven", []))
-    ]
+def _is_missed_by(pool: Json, gateway: Json) -> bool:
+    """Return whether the trouble of `gateway` is why `pool` is not served."""
+    if pool["group"] != gateway["group"]:
+        return False
+    if not _is_cut_off(pool):
+        return pool["owner"] in (None, gateway["name"]) or pool["state"] == PoolState.STRANDED
+    expected = pool.get("service_expected_on", ())
+    only_copy = gateway["name"] in expected and pool["owner"] not in expected
+    return gateway["judgement"] in DOWN and (only_copy or gateway["name"] == pool["owner"])
+
+
+def _path_reasons(found: Json, lost: Sequence[Json]) -> Iterator[Reason]:
+    """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
+    for role, layer in (("edge", Layer.EDGE), ("gateway", Layer.GATEWAY_PATH)):
+        for host in found[f"{role}s"]:
+            name = host["name"]
+            behind = [p for p in lost if (p["group"] == host["group"] if role == "edge" else p["owner"] == name)]
+            for fault in host.get("faults", []):
+                blocks = fault["certain"] and any(_has(pool, PATH_BLOCKED) for pool in behind)
+                no_tunnel = fault["kind"] == "closed" and not all(map(_is_cut_off, behind))
+                yield Reason(layer, f"{role} {name}: {fault['detail']}", host=name, decisive=blocks or no_tunnel)
+            yield from (Reason(Layer.PROBE, f"{role} {name}: {text}", host=name) for text in host.get("unproven", []))
 
 
 def _egress_reasons(tenants: Json) -> list[str]:
@@ -222,15 +369,16 @@ def _egress_reasons(tenants: Json) -> list[str]:
     return [f"policy {few(tenants[what])} has no egress: {why}" for what, why in causes.items() if tenants.get(what)]
 
 
-def _daemon_reasons(found: Json) -> list[str]:
-    """List edge problems, a missing leader, and edges and orchestrators that have stopped reporting."""
-    messages = [
-        f"edge {edge['name']}: its agent is {edge['agent']}" for edge in found["edges"] if edge["agent"] != "fresh"
-    ]
-    messages += [f"edge {edge['name']}: {problem}" for edge in found["edges"] for problem in edge["problems"]]
+def _daemon_reasons(found: Json, lost: Sequence[Json]) -> Iterator[Reason]:
+    """Yield edge problems, a missing leader, and edges and orchestrators that have stopped reporting."""
+    for edge in found["edges"]:
+        name = edge["name"]
+        if edge["agent"] != "fresh":
+            decisive = any(pool["group"] == edge["group"] and _has(pool, EDGE_DOWN) for pool in lost)
+            yield Reason(Layer.EDGE, f"edge {name}: its agent is {edge['agent']}", host=name, decisive=decisive)
+        yield from (Reason(Layer.EDGE, f"edge {name}: {problem}", host=name) for problem in edge["problems"])
+    for one in found.get("orchestrators", []):
+        if one["agent"] != "fresh":
+            yield Reason(Layer.ORCHESTRATOR, f"orchestrator {one['name']} is not reporting")
     if found["leader"] is None and "machine" not in found:
-        messages.append("no leader: edges can fail over only by their armed plans")
-    orchestrators = found.get("orchestrators", [])
-    return messages + [
-        f"orchestrator {one['name']} is not reporting" for one in orchestrators if one["agent"] != "fresh"
-    ]
+        yield Reason(Layer.ORCHESTRATOR, "no leader: edges can fail over only by their armed plans", "no leader")

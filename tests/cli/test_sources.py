@@ -63,20 +63,22 @@ def test_on_the_edge_its_agent_tells_how_packets_go_now(bgplb: Run, on_stage: St
         result = bgplb("status")
         assert result.exit_code == 1
         shown = result.stdout.splitlines()
-        assert shown[0] == "DEGRADED: 1 of 1 pools served."
+        assert shown[0] == "DEGRADED: etcd has not answered for 63 s; 1 of 1 pools served."
         assert shown[1:3] == [f"  etcd does not answer; source: {socket}", f"  {ETCD_IS_AWAY}"]
         assert f"{POOL}  installed  gw-b   gw-a     by the edge's plan, outage ~151 ms" in shown
         assert "session down, probe failing, seen by edge-1" in bgplb("status", "-o", "wide").stdout
         dumped = bgplb("fsm", "dump")
         assert (dumped.exit_code, str(socket) in dumped.stdout, "gw-b" in dumped.stdout) == (0, True, True)
     with serving(socket, says(edge(owner=DEAD, standby=DEAD))):
-        assert bgplb("status").stdout.startswith(f"OUTAGE: 0 of 1 pools served, nobody serves {POOL}.")
+        assert bgplb("status").stdout.startswith(
+            f"OUTAGE: gateway gw-b is dead; 0 of 1 pools served, nobody serves {POOL}."
+        )
 
 
 def test_an_edge_does_not_count_a_pool_as_served_without_a_passing_tcp_probe() -> None:
     blocked = GatewayWitness("up", "passing", settled=True)
     found = verdict({**edge(blocked, blocked), "problems": []})
-    assert (found["word"], found["text"][:19]) == ("UNKNOWN", "0 of 1 pools served")
+    assert found["word"] == "UNKNOWN" and "; 0 of 1 pools served" in found["text"]
 
 
 def test_on_a_gateway_its_agent_tells_what_it_announces_and_lacks(bgplb: Run, on_stage: Stage) -> None:
@@ -85,7 +87,8 @@ def test_on_a_gateway_its_agent_tells_what_it_announces_and_lacks(bgplb: Run, on
     status = local_status.gateway_status("gw-a", seen, {POOL: NodePoolReport(4, True, True)}, [])
     with serving(on_stage.environment.run / "gw-a.agent.sock", says(status)):
         shown = bgplb("status").stdout.splitlines()
-    assert shown[0] == "DEGRADED: gw-a announces 1 of 1 pool."
+    assert shown[0] == "DEGRADED: gateway gw-a is not ready; gw-a announces 1 of 1 pool."
+    assert next(line for line in shown if line.startswith(POOL)).split()[3] == "?", "it does not know the standby"
     assert shown[2] == "  gateway gw-a is not ready: forwarding: net.ipv4.ip_forward is 0"
 
 
@@ -122,7 +125,7 @@ def test_who_knows_best_is_believed_and_an_old_copy_is_not_called_well(bgplb: Ru
     on_stage.store.reachable = False
     run = on_stage.environment.run
     with serving(run / "orch-1.sock", says(orchestrator(on_stage, 63_000))):
-        assert bgplb("status").stdout.startswith("UNKNOWN: As of 1 min 3 s ago: 1 of 1 pools served.")
+        assert bgplb("status").stdout.startswith("UNKNOWN: As of 1 min 3 s ago: etcd fake does not answer; 1 of 1")
         with serving(run / "edge-1.agent.sock", says(edge())):
             assert json.loads(bgplb("status", "-o", "json").stdout)["machine"] == {"role": "edge", "name": "edge-1"}
             with serving(run / "orch-2.sock", says(orchestrator(on_stage, 900))):

@@ -67,7 +67,7 @@ def test_the_last_standby_is_gone(bgplb: Run, on_stage: Stage) -> None:
     seen(on_stage, gw_a=UP, gw_b=DEAD)
     put_pool(on_stage, standby=None)
     said = lines(bgplb)
-    assert said[0] == "DEGRADED: 1 of 1 pools served. The next failure of gw-a is an outage."
+    assert said[0] == "DEGRADED: gateway gw-b is dead; 1 of 1 pools served. The next failure of gw-a is an outage."
     assert said[1] == "  gateway gw-b is dead: session down, probe failing"
 
 
@@ -77,7 +77,7 @@ def test_a_standby_that_comes_and_goes_is_none(bgplb: Run, on_stage: Stage) -> N
     put_pool(on_stage, standby=None)
     on_stage.put(KEYS.spec("Notes", "leader"), Notes(restless=("gw-b",)))
     said = lines(bgplb)
-    assert said[0] == "DEGRADED: 1 of 1 pools served. The next failure of gw-a is an outage."
+    assert said[0].startswith("DEGRADED: gateway gw-b is not ready; 1 of 1 pools served. The next failure of gw-a")
     assert said[1] == "  gateway gw-b is not ready: flapping"
 
 
@@ -86,7 +86,9 @@ def test_nobody_serves_the_pool(bgplb: Run, on_stage: Stage, state: str) -> None
     """Also where its state sounds well: it is held, or the leader has not written yet."""
     seen(on_stage, gw_a=DEAD, gw_b=DEAD)
     put_pool(on_stage, state=state, standby=None)
-    assert lines(bgplb)[0].startswith(f"OUTAGE: 0 of 1 pools served, nobody serves {POOL}.")
+    output = lines(bgplb)
+    assert output[0].startswith(f"OUTAGE: gateway gw-a is dead; 0 of 1 pools served, nobody serves {POOL}.")
+    assert "ActiveHealthy" not in "".join(output)
 
 
 def test_a_lame_gateway_is_better_than_none(on_stage: Stage) -> None:
@@ -94,13 +96,13 @@ def test_a_lame_gateway_is_better_than_none(on_stage: Stage) -> None:
     assert verdict(status(on_stage))["word"] == "OUTAGE"
     put_pool(on_stage, conditions=(Condition("Makeshift", "NobodyWasReady", "gw-a loses packets"),), standby=None)
     found = verdict(status(on_stage))
-    assert (found["word"], found["reasons"][0]) == ("DEGRADED", f"{POOL}: Makeshift: gw-a loses packets")
+    assert (found["word"], found["reasons"][-1]) == ("DEGRADED", f"{POOL}: Makeshift: gw-a loses packets")
 
 
 def test_a_held_pool_is_not_well_and_says_what_that_means(bgplb: Run, on_stage: Stage) -> None:
     put_pool(on_stage, state="Held", cause="hold by root: fibre work")
     said = lines(bgplb)
-    assert said[0] == f"DEGRADED: 1 of 1 pools served. No failover of {POOL} until 'bgplb pool release'."
+    assert said[0].startswith(f"DEGRADED: {POOL} is held; 1 of 1 pools served. No failover of {POOL} until 'bgplb pool")
     assert said[1] == f"  {POOL}: held: hold by root: fibre work"
 
 
@@ -126,8 +128,8 @@ def test_members_that_are_gone_are_named(bgplb: Run, on_stage: Stage, monkeypatc
     monkeypatch.setattr(on_stage.store, "silent_members", silent)
     on_stage.put(KEYS.spec("Notes", "leader"), Notes(orchestrators={"orch-1": 0, "orch-2": 1_900_000_000_000}))
     said = lines(bgplb)
-    assert said[0].startswith("DEGRADED: 1 of 1 pools served.")
-    assert said[1:3] == ["  orchestrator orch-2 is not reporting", "  etcd 10.99.0.3:2379 does not answer"]
+    assert said[0].startswith("DEGRADED: etcd 10.99.0.3:2379 does not answer; 1 of 1 pools served.")
+    assert said[1:3] == ["  etcd 10.99.0.3:2379 does not answer", "  orchestrator orch-2 is not reporting"]
     assert "orchestrators  1 of 2; orch-2 not reporting; leader orch-1" in said
     assert "etcd           2 of 3; 10.99.0.3:2379 unreachable" in said
 

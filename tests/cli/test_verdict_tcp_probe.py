@@ -22,7 +22,8 @@ def test_a_pool_is_not_counted_as_served_when_the_tcp_probe_fails_everywhere(
     blocked = replace(UP, new_connections=result)
     seen(on_stage, gw_a=blocked, gw_b=blocked)
     assert lines(bgplb)[:2] == [
-        f"UNKNOWN: 0 of 1 pools served, cannot confirm that clients can connect to {POOL}.",
+        "UNKNOWN: the TCP probe (port 443) does not pass through gw-a; "
+        f"0 of 1 pools served, cannot confirm that clients can connect to {POOL}.",
         f"  {POOL}: the TCP probe (port 443) does not pass through gw-a, and no healthCheck is known to pass",
     ]
 
@@ -54,4 +55,4 @@ def test_only_the_tcp_probe_on_the_pools_own_path_counts(
 ) -> None:
     change_spec(on_stage, addresses=("192.0.2.0/26",))
     seen(on_stage, gw_a=owner, gw_b=standby)
-    assert verdict(status(on_stage))["text"].startswith(f"{served} of 1 pools served")
+    assert f"{served} of 1 pools served" in verdict(status(on_stage))["text"]

@@ -114,7 +114,8 @@ def test_unreadable_pools_are_not_shown_as_an_empty_site(tmp_path, line, record)
 def test_one_unreadable_pool_among_others_is_counted_and_named(tmp_path):
     site = stage(tmp_path)
     site.put(KEYS.machine("pool", "later"), NEWER_RECORD)
-    assert "UNKNOWN: 1 of 2 pools served, this version can't read later" in run(site, "status").stdout
+    summary = run(site, "status").stdout.splitlines()[0]
+    assert summary.startswith("UNKNOWN: ") and "; 1 of 2 pools served, this version can't read later" in summary
     for line in ("status later", "fsm dump later"):
         assert "can't read pool later" in run(site, line).stderr
 

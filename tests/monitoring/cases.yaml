@@ -42,6 +42,9 @@ BgplbNoPlan:
     'bgplb_edge_pool_plan_armed{instance="edge-1",pool="web"}': '0x10'
     'bgplb_pool_state{pool="web",state="ActiveHealthy"}': '1x10'
     'bgplb_pool_condition{pool="web",type="ManualFailover"}': '1x10'
+    'bgplb_edge_pool_plan_armed{instance="edge-1",pool="mail"}': '0x10'
+    'bgplb_pool_state{pool="mail",state="ActiveHealthy"}': '1x10'
+    'bgplb_pool_condition{pool="mail",type="SingleGateway"}': '1x10'
 BgplbHeldForLong:
   at: 250m
   fires:

@@ -179,6 +179,7 @@ async def test_the_page_follows_runs_nothing_and_says_when_it_is_old(etcd: EtcdC
             process.terminate()
             await page.until("document.title === 'NO ANSWER - bgplb'")
             shown = await page.run("document.body.innerText")
-            assert "No update from orch-1 for " in shown and "s ago: DEGRADED: 3 of 3 pools served" in shown
+            assert "No update from orch-1 for " in shown and "s ago: DEGRADED: " in shown
+            assert "; 3 of 3 pools served" in shown
     finally:
         await store.close()

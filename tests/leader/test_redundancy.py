@@ -1,0 +1,178 @@
+"""OK means "as it was set up": a standby that a pool never had is a note, and one that it lost is a fault."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import Notes
+from orchestrator.doctor.members import check_others
+from orchestrator.status import view
+from orchestrator.status.verdict import displayed_states, verdict
+from tests.leader.model import KEYS, WEB, World, group, other, settled
+from tests.leader.test_pool_health import CHECKED, conditions, moves, together
+
+
+def status(world):
+    before = dict(world.server.items)
+    world.put(KEYS.leader, {"name": "orchestrator-1"})
+    world.obey()
+    found = view.status(
+        world.server.items, KEYS, view.known_from(before, world.server.items, KEYS), revision=1, age_ms=0
+    )
+    return found | {"verdict": verdict(found)}
+
+
+def word(world):
+    return status(world)["verdict"]["word"]
+
+
+def fixes(world):
+    return [finding.cure for finding in check_others(status(world), 0) if finding.word == "FAIL"]
+
+
+async def service_only_on(gateway):
+    world = World()
+    world.gateways[other(gateway)].service = "failing"
+    world, leader = await settled(group(), CHECKED, world=world)
+    await world.round(leader, ticks=8)
+    return world, leader
+
+
+async def request(world, leader, *words):
+    asked = world.ask(*words)
+    await world.round(leader, ticks=4)
+    return world.answer(asked)
+
+
+async def test_one_gateway_is_ok_with_a_note():
+    world, _ = await settled(group("gw-a"), WEB, world=World(("gw-a",)))
+    found = status(world)["verdict"]
+    assert (found["word"], found["notes"]) == ("OK", ["gw-a is the only gateway, so there is no standby"])
+    assert conditions(world) == {"SingleGateway"} and fixes(world) == []
+
+
+async def test_one_gateway_is_degraded_if_the_manifest_asks_for_several_standbys():
+    world, _ = await settled(replace(group("gw-a"), standbys=2), WEB, world=World(("gw-a",)))
+    assert word(world) == "DEGRADED"
+
+
+async def test_a_dead_standby_is_degraded_until_it_is_removed():
+    world, leader = await together(WEB)
+    world.power_cut("gw-b")
+    await world.round(leader, ticks=8)
+    assert status(world)["verdict"]["text"].startswith("gateway gw-b is dead; 1 of 1 pools served.")
+    assert "bgplb gateway remove gw-b" in fixes(world)[0]
+    assert not (await request(world, leader, "accept", "web")).accepted
+    leader.offer(group("gw-a"), WEB)
+    await world.round(leader, ticks=8)
+    assert word(world) == "OK"
+
+
+async def test_a_drained_standby_is_named_as_the_cause():
+    world, leader = await together(WEB)
+    await request(world, leader, "gateway-drain", "gw-b")
+    assert status(world)["verdict"]["cause"] == "gateway gw-b is drained"
+
+
+@pytest.mark.parametrize("gateway", ["gw-a", "gw-b"])
+async def test_a_service_on_one_of_two_gateways_is_owned_by_it_and_ok(gateway):
+    world = World()
+    for each in world.gateways.values():
+        each.service = "unknown"
+    world, leader = await settled(group(), CHECKED, world=world)
+    world.gateways[gateway].service, world.gateways[other(gateway)].service = "passing", "failing"
+    await world.round(leader, ticks=12)
+    found = status(world)["verdict"]
+    assert world.state() == ("ActiveHealthy", gateway)
+    assert (found["word"], conditions(world), fixes(world)) == ("OK", {"ServiceAbsent"}, [])
+    assert f"the health check fails on {other(gateway)}" in found["notes"][0]
+
+
+async def test_the_only_gateway_with_the_service_is_the_cause_of_the_outage_and_gets_the_pool_back():
+    world, leader = await service_only_on("gw-a")
+    world.power_cut("gw-a")
+    await world.round(leader, ticks=12)
+    found = status(world)["verdict"]
+    assert (found["word"], found["cause"]) == ("OUTAGE", "gateway gw-a is dead")
+    world.power_on("gw-a")
+    await world.round(leader, ticks=40)
+    assert (world.state(), word(world)) == (("ActiveHealthy", "gw-a"), "OK")
+
+
+async def test_a_dead_service_precedes_unrelated_faults_and_is_not_shown_as_healthy():
+    world, leader = await together(CHECKED)
+    world.power_cut("gw-b")
+    world.gateways["gw-a"].service = "failing"
+    await world.round(leader, ticks=8)
+    world.put(KEYS.spec("Notes", "leader"), Notes(("mail.yaml: unknown field",)))
+    found = status(world)
+    assert found["verdict"]["text"].startswith("the service of web is down; 0 of 1 pools served")
+    assert (found["pools"][0]["state"], displayed_states(found)) == ("ActiveHealthy", {"web": "ServiceDown"})
+    assert fixes(world)[0].startswith("start the service")
+
+
+async def test_a_lost_service_stays_degraded_across_restarts_until_it_is_accepted():
+    world, leader = await together(CHECKED)
+    for result in ("failing", "unknown", "failing"):  # the agent restarts in between
+        world.gateways["gw-b"].service = result
+        await world.round(leader, ticks=4)
+        assert word(world) == "DEGRADED"
+    leader = world.leader("orchestrator-2")
+    leader.offer(group(), CHECKED)
+    await world.round(leader, ticks=8)
+    found = status(world)["verdict"]
+    assert [reason.split(": ")[1] for reason in found["reasons"]] == ["ServiceDegraded", "NoStandby"]
+    assert "bgplb pool accept web" in found["notes"][0]
+    assert (await request(world, leader, "accept", "web")).answer == "pool web no longer expects its service on gw-b"
+    assert (word(world), conditions(world)) == ("OK", {"ServiceAbsent"})
+    for result in ("passing", "failing"):
+        world.gateways["gw-b"].service = result
+        await world.round(leader, ticks=4)
+    assert word(world) == "DEGRADED", "it had come back"
+
+
+async def test_an_outage_cannot_be_accepted():
+    world, leader = await together(CHECKED)
+    for gateway in world.gateways.values():
+        gateway.service = "failing"
+    assert not (await request(world, leader, "accept", "web")).accepted
+    assert world.machine().service_passed_on == ("gw-a", "gw-b")
+
+
+@pytest.mark.parametrize(("change", "expected"), [({"port": 8443}, "OK"), ({"path": "/healthz"}, "DEGRADED")])
+async def test_another_target_is_a_new_setup_but_another_check_is_not(change, expected):
+    world, leader = await together(CHECKED)
+    world.gateways["gw-b"].service = "failing"
+    leader.offer(group(), replace(CHECKED, health_check=replace(CHECKED.health_check, **change)))
+    await world.round(leader, ticks=8)
+    assert word(world) == expected
+
+
+async def test_the_record_of_an_older_leader_hides_no_lost_standby():
+    world, _ = await together(CHECKED)
+    world.put(KEYS.machine("pool", "web"), replace(world.machine(), service_id="", service_passed_on=()))
+    world.gateways["gw-b"].service = "failing"
+    assert word(world) == "DEGRADED"
+
+
+async def test_a_deleted_kubernetes_node_is_a_lost_standby_until_it_is_accepted():
+    world, leader = await settled(replace(group(), pods=()), WEB)
+    leader.offer(replace(group(world.state()[1]), pods=()), WEB)
+    await world.round(leader, ticks=8)
+    assert conditions(world) == {"NoStandby"}
+    assert (await request(world, leader, "accept", "web")).accepted
+    assert conditions(world) == {"SingleGateway"}
+
+
+@pytest.mark.parametrize("owner_recovers", [True, False])
+async def test_the_owner_gets_time_to_recover_from_a_fault_that_all_gateways_had(owner_recovers):
+    world, leader = await together(WEB)
+    before = moves(world)
+    for gateway in world.gateways.values():
+        gateway.large = False
+    await world.round(leader, ticks=8)
+    world.gateways["gw-b"].large = True
+    await world.round(leader, ticks=6)
+    world.gateways["gw-a"].large = owner_recovers
+    await world.round(leader, ticks=40)
+    assert moves(world) == (before if owner_recovers else [*before, "gw-a -> gw-b"])
