@@ -129,6 +129,18 @@ async def start_module_detached(module: str, *arguments: str, deadline_s: float)
     await aside(_start_detached(command, " ".join([module, *arguments]), deadline_s, asyncio.subprocess.PIPE))
 
 
+async def start_module(module: str, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
+    """Start one of our Python modules with pipes for stdin and stdout, and without stderr. The caller must end it."""
+    return await asyncio.create_subprocess_exec(
+        *(sys.executable, "-I", "-m", module),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.DEVNULL,
+        cwd="/",
+        env=environment,
+    )
+
+
 def start_script(script: ModuleType, *arguments: str, stdout: int) -> subprocess.Popen[bytes]:
     """Run one of our standard-library-only modules as a child process. Its stdin is a pipe that closes when we exit."""
     command = [sys.executable, "-I", "-S", str(script.__file__), *arguments]

@@ -56,7 +56,7 @@ def orchestrator(
         loaded = loaded.model_copy(update={"manifests": manifests.absolute()})
     from orchestrator import wiring
 
-    _run(wiring.run_orchestrator, loaded)
+    _run(wiring.run_orchestrator, loaded, config.absolute().parent if config else environment(ctx).etc)
 
 
 @edge_app.callback()

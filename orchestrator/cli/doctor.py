@@ -196,6 +196,7 @@ async def _check_daemon(role: str, config: "Root") -> "AsyncIterator[Iterable[Fi
     from orchestrator.config.node_agent import NodeAgentConfig
     from orchestrator.config.sections import Agent
     from orchestrator.doctor import daemons, host, network
+    from orchestrator.doctor.notifications import check_notifications
 
     yield host.check_disk(config)
     if isinstance(config, Agent):
@@ -206,6 +207,8 @@ async def _check_daemon(role: str, config: "Root") -> "AsyncIterator[Iterable[Fi
     if isinstance(config, NodeAgentConfig):
         yield await host.check_gateway(config)
     yield await daemons.check_daemon(role, config)
+    if not isinstance(config, Agent):
+        yield await check_notifications(config)
 
 
 async def _check_cluster(env: Environment, kubeconfig: Path | None, settings: "Kubernetes") -> "Iterable[Finding]":

@@ -1,15 +1,17 @@
 """Structured logging to standard error, as JSON or console text, with secrets redacted."""
 
 import logging
+import os
 import re
 import sys
 from collections.abc import MutableMapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, TextIO, cast
 
 import structlog
 
 from fsm.records import HistoryEntry
+from fsm.types import PoolState, Probe
 from orchestrator.daemon.log_stream import LossyStream
 
 REDACTED = "(redacted)"
@@ -19,12 +21,51 @@ _HARMLESS = frozenset({"public_key", "store_key", "password_file", "private_key_
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
+PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}
+"""The syslog priority of each level."""
+
+WARNINGS = frozenset(
+    {
+        "Kubernetes API write failed",
+        "command refused",
+        "etcd write failed",
+        "kernel state restored",
+        "lease lost",
+        "left without a handover",
+        "plan carried out",
+        "plan found carried out",
+        "problem",
+        "process stalled; rereading desired state",
+        "reconcile failed; retrying every second",
+        "registration was changed externally; restoring it",
+        "reports were changed externally; rewriting them",
+        "restarting the Kubernetes controller",
+        "store not initialised",
+        "the store does not answer",
+        "the store refuses",
+    }
+)
+ERRORS = frozenset({"store rejected"})
+"""The events that `log_event` logs above info."""
+_TRANSITION_LEVELS: dict[object, str] = {PoolState.FAILURE_DETECTED: "warning", PoolState.STRANDED: "error"}
+
+
+def log_event(event: str, **fields: Any) -> None:
+    """Log an event at the level that its kind has. This is the log function that the daemons give their components."""
+    if event == "transition":
+        level = _TRANSITION_LEVELS.get(fields.get("to"), "info") if fields.get("to") != fields.get("from") else "info"
+    elif event in WARNINGS or fields.get("result") == Probe.FAILING or fields.get("faults"):
+        level = "warning"
+    else:
+        level = "error" if event in ERRORS else "info"
+    getattr(structlog.get_logger(), level)(event, **fields)
+
 
 def configure(level: str, format_: str, *, role: str, name: str, stream: TextIO | None = None) -> None:
     """Set up logging. `level` and `format_` come from the configuration's `log` section.
 
     Every line carries `role` and `name`. Library logs are included from `warning` up. The default stream is standard
-    error, written without blocking.
+    error, written without blocking. If that is the journal, each line also gets its priority.
     """
     out = stream if stream is not None else cast(TextIO, LossyStream(sys.stderr.fileno()))
     shared: list[Any] = [
@@ -35,6 +76,8 @@ def configure(level: str, format_: str, *, role: str, name: str, stream: TextIO 
         redact,
     ]
     renderer = _renderer(format_, out)
+    if stream is None and _is_journal(sys.stderr.fileno()):
+        renderer = partial(_with_priority, renderer)
     structlog.configure(
         processors=[*shared, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
@@ -56,6 +99,18 @@ def configure(level: str, format_: str, *, role: str, name: str, stream: TextIO 
 def failed() -> None:
     """Log the exception being handled as an internal error, with its traceback."""
     structlog.get_logger().error("internal error", exc_info=True)
+
+
+def _is_journal(descriptor: int) -> bool:
+    """Whether systemd connected the descriptor to the journal. The variable alone may be inherited."""
+    status = os.fstat(descriptor)
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
+def _with_priority(renderer: Any, logger: Any, method: str, event: MutableMapping[str, Any]) -> str:
+    """Render an event, and start each line with the prefix that journald strips and takes as its priority."""
+    prefix = f"<{PRIORITIES.get(event.get('level', ''), PRIORITIES['info'])}>"
+    return prefix + str(renderer(logger, method, event)).replace("\n", f"\n{prefix}")
 
 
 def _renderer(format_: str, out: TextIO) -> Any:

@@ -260,6 +260,11 @@ class Keys:
         return f"{self.observed_prefix('edge', edge)}tunnels"
 
     @property
+    def notifications(self) -> str:
+        """Key of the notifier's state. `parse` rejects it too; it is under `spec/`, which existing etcd roles allow."""
+        return f"{self.specs_prefix}notifications"
+
+    @property
     def requests_prefix(self) -> str:
         """Prefix of all operator requests."""
         return self.below(RequestPlace)

@@ -10,13 +10,13 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
 
 
-def run_orchestrator(config: OrchestratorConfig) -> int:
-    """Run an orchestrator until SIGTERM."""
+def run_orchestrator(config: OrchestratorConfig, folder: Path | None = None) -> int:
+    """Run an orchestrator until SIGTERM. `folder` holds its configuration file."""
     from orchestrator.daemon.hardening import ORCHESTRATOR
     from orchestrator.daemon.process import run
     from orchestrator.wiring.orchestrator import main
 
-    return run(main(config), ORCHESTRATOR)
+    return run(main(config, folder), ORCHESTRATOR)
 
 
 def run_edge_agent(config: EdgeAgentConfig) -> int:

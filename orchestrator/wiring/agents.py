@@ -68,6 +68,7 @@ from orchestrator.daemon.clock import BootClock, wall_ms
 from orchestrator.daemon.hardening import make_folder
 from orchestrator.daemon.http import TEXT, HttpServer, Reply, Site
 from orchestrator.daemon.instance import Instance
+from orchestrator.daemon.log import log_event
 from orchestrator.daemon.network_lock import take_network
 from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, settle_memory, until_signalled
 from orchestrator.daemon.registry import Collected, common_metrics, registry_of
@@ -165,7 +166,7 @@ def link(
     `blank` returns True if the agent has no persisted state.
     """
     role = describe().role
-    keys, log = Keys(config.etcd.prefix), structlog.get_logger()
+    keys = Keys(config.etcd.prefix)
     lease = config.lease
     session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, lambda: agent.turns)
     beat_key = keys.heartbeat(role, config.name)
@@ -178,7 +179,7 @@ def link(
         role=role,
         name=config.name,
         describe=describe,
-        log=log.info,
+        log=log_event,
         recollection=recollection(config.state_dir, keys, keys.desired_prefix(role, config.name), blank),
     )
     agent.link = AgentLink(
@@ -212,7 +213,7 @@ def shell(role: str, config: Agent, parts: Host, clock: BootClock, log: CountedL
 
 async def edge_main(config: EdgeAgentConfig) -> int:
     """Run an edge agent until a signal arrives. Routes and tunnels stay installed after it exits."""
-    stop, clock, log = until_signalled(), BootClock(), CountedLog(structlog.get_logger().info)
+    stop, clock, log = until_signalled(), BootClock(), CountedLog(log_event)
     parts = await machine(config, clock)
     path = config.state_dir / EDGE_STATE
     journal = EdgeJournal(path)
@@ -265,7 +266,7 @@ def _gateway_telemetry(config: NodeAgentConfig, answers: PoolAnswers) -> Duty:
 
 async def node_main(config: NodeAgentConfig, config_file: Path | None = None) -> int:
     """Run a node agent until a signal arrives. With `shutdown: drain` it hands its pools over before it exits."""
-    stop, clock, log = until_signalled(), BootClock(), CountedLog(structlog.get_logger().info)
+    stop, clock, log = until_signalled(), BootClock(), CountedLog(log_event)
     if not await _certificate_arrives(config.etcd, stop, clock):
         return DONE
     parts = await machine(config, clock)

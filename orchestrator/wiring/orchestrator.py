@@ -4,16 +4,20 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import msgspec
 import structlog
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
 
+from fsm.ports import Clock
+from orchestrator.config import page
 from orchestrator.config.orchestrator import OrchestratorConfig
-from orchestrator.daemon.admin import AdminServer
+from orchestrator.daemon.admin import AdminServer, Command
 from orchestrator.daemon.admin_client import CommandRefused
-from orchestrator.daemon.clock import BootClock
+from orchestrator.daemon.clock import BootClock, wall_ms
 from orchestrator.daemon.hardening import make_folder
 from orchestrator.daemon.http import HttpServer
 from orchestrator.daemon.instance import Instance
@@ -21,12 +25,17 @@ from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, until_
 from orchestrator.daemon.registry import Collected, common_metrics
 from orchestrator.daemon.store_identity import recollection
 from orchestrator.leader.metrics import MeasuredInterpreter
-from orchestrator.status import page, view
+from orchestrator.notify import receivers, state
+from orchestrator.notify.notifier import Notifier
+from orchestrator.status import view
+from orchestrator.status.verdict import OLD_MS
 from orchestrator.store.connect import open_store
 from orchestrator.store.election import ROLE
 from orchestrator.store.keys import Keys
-from orchestrator.store.port import Refused, StoreChanged
+from orchestrator.store.port import Refused, Store, StoreChanged
+from orchestrator.wiring.page_switch import PageSwitch
 from orchestrator.wiring.replica import Replica
+from orchestrator.wiring.sender_process import run_jobs
 
 REFUSED_PAUSE_S = 2.0
 
@@ -114,39 +123,93 @@ class Lives:
         return self.shown.metrics()
 
 
-async def main(config: OrchestratorConfig) -> int:
-    """Run an orchestrator until a signal arrives, then resign leadership."""
+class _WatchedSite:
+    """The notifier's view of the site, through whichever replica answers queries."""
+
+    def __init__(self, supervisor: Lives) -> None:
+        self._supervisor = supervisor
+
+    def leads(self) -> bool:
+        replica = self._supervisor.shown
+        return self.store_is_current() and replica.election.leads(replica.clock.now())
+
+    def follows(self) -> bool:
+        replica = self._supervisor.shown
+        return self.store_is_current() and replica.leader_name() not in (None, replica.config.name)
+
+    def store_is_current(self) -> bool:
+        replica = self._supervisor.shown
+        usable = not self._supervisor.ready() and replica.recollection.unsupported is None
+        return usable and replica.mirror.age(replica.clock.now()) * 1000 <= OLD_MS
+
+    async def assessed(self) -> dict[str, Any]:
+        return await self._supervisor.shown.assessed(self._supervisor.trouble)
+
+
+def _notifier(config: OrchestratorConfig, folder: Path, supervisor: Lives, store: Store, clock: Clock) -> Notifier:
+    key = Keys(config.etcd.prefix).notifications
+    shared = state.SharedState(config.state_dir / state.FILE, store, key, lambda: supervisor.shown.mirror.get(key))
+    site = _WatchedSite(supervisor)
+    return Notifier(config.name, folder / receivers.FILE, site, shared, run_jobs, clock, wall_ms, new_id)
+
+
+async def _notify_command(notifier: Notifier, request: Mapping[str, Any]) -> object:
+    """Answer the admin socket's `notify` command: `{"test": NAME or null}` sends a test, and adds the `results`."""
+    results = await notifier.test(request["test"]) if "test" in request else []
+    return notifier.report() | {"results": msgspec.to_builtins(results)}
+
+
+async def _until_stopped(stop: asyncio.Event, notifier: Notifier | None) -> None:
+    await stop.wait()
+    if notifier is not None:
+        await notifier.drain()
+
+
+async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
+    """Run an orchestrator until a signal arrives, then resign leadership.
+
+    `folder` holds its configuration file, and with it the receivers of notifications and the live page's switch.
+    """
     stop, clock = until_signalled(), BootClock()
     instance = Instance(config.state_dir, new_id)
     store, keys, registry = open_store(config.etcd, clock), Keys(config.etcd.prefix), CollectorRegistry()
     interpreter = MeasuredInterpreter(store, keys, clock, registry)
     remembered = recollection(config.state_dir, keys, keys.meta)
     supervisor = Lives(lambda: Replica(config, store, clock, instance.id, interpreter, remembered))
-    handlers = {
+    site = PageSwitch(config.http, folder and folder / page.FILE, supervisor.page, supervisor.ready, clock)
+    notifier = None if folder is None else _notifier(config, folder, supervisor, store, clock)
+    handlers: dict[str, Command] = {
         "dump": supervisor.dump,
         "status": supervisor.status,
         "etcd": supervisor.etcd,
         "addresses": supervisor.addresses,
         "version": supervisor.version,
+        "page": site.reload,
     }
+    if notifier is not None:
+        handlers["notify"] = partial(_notify_command, notifier)
     admin = AdminServer(config.admin_socket, handlers)
     registry.register(Collected(supervisor.metrics))
     registry.register(Collected(partial(common_metrics, config.etcd)))
-    site = page.LivePage(supervisor.page, config.http.page_names, clock).reply if config.http.page else None
-    http = HttpServer(config.http.listen, registry, supervisor.ready, clock, site) if config.http.listen else None
+    http = HttpServer(config.http.listen, registry, supervisor.ready, clock, site.reply) if config.http.listen else None
     try:
         with suppress(OSError):  # on failure, binding the socket reports the error
             make_folder(config.run_dir)
+        await site.reload({})
         await admin.start()
         if http is not None:
             await http.start()
         structlog.get_logger().info("started", version=VERSION, instance=instance.id)
         await first_end(
-            asyncio.create_task(stop.wait(), name="signal"), asyncio.create_task(supervisor.run(), name="replica")
+            asyncio.create_task(_until_stopped(stop, notifier), name="signal"),
+            asyncio.create_task(supervisor.run(), name="replica"),
+            *([asyncio.create_task(site.run(), name="page")] if folder is not None else []),
+            *([asyncio.create_task(notifier.run(), name="notifier")] if notifier is not None else []),
         )
     finally:
         await supervisor.living.leave()
         await admin.close()
+        await site.close()
         if http is not None:
             await http.close()
         await store.close()

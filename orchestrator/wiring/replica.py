@@ -17,6 +17,7 @@ from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
 from orchestrator.daemon.admin import history_asked
 from orchestrator.daemon.admin_client import CommandRefused
 from orchestrator.daemon.clock import wall_ms
+from orchestrator.daemon.log import log_event
 from orchestrator.daemon.process import VERSION, first_end, new_id, settle_memory, stamp
 from orchestrator.intent.folder import IntentFolder
 from orchestrator.intent.loader import Intent
@@ -25,6 +26,8 @@ from orchestrator.leader.metrics import ReplicaSource, replica_metrics
 from orchestrator.leader.transactions import Interpreter
 from orchestrator.status import page, view
 from orchestrator.status.egress import inner_addresses, policy_states
+from orchestrator.status.records import Reader
+from orchestrator.status.verdict import verdict
 from orchestrator.store.bootstrap import Founder
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.connect import login_ends_ms
@@ -98,7 +101,7 @@ class Replica:
             term=lambda: self.election.leader_create_revision,
             guard=self.election.guard,
             mirror_age_s=self.mirror.age,
-            log=self.log.info,
+            log=log_event,
             reconcile_every_s=config.reconcile_every_ms / 1000,
         )
         self.registration = Registration(
@@ -109,13 +112,13 @@ class Replica:
             role=ROLE,
             name=config.name,
             describe=lambda: self._describe(instance),
-            log=self.log.info,
+            log=log_event,
             recollection=self.recollection,
         )
         self._pools_in_folder = 0
         self.manifests = ""  # digest of the manifest folder, to detect replicas that disagree
         self.kubernetes = self._controller(config.kubernetes) if config.kubernetes is not None else None
-        self.migrator = Migrator(store, self.keys, self.knowledge, self._leads, self.election.guard, self.log.info)
+        self.migrator = Migrator(store, self.keys, self.knowledge, self._leads, self.election.guard, log_event)
         self.founder = Founder(
             store,
             self.keys,
@@ -125,7 +128,7 @@ class Replica:
             self.election.guard,
             self._used_by,
             lambda: Meta(new_id(), stamp(), format=FORMAT),
-            self.log.info,
+            log_event,
         )
 
     def _describe(self, instance: str) -> AgentRecord:
@@ -150,7 +153,7 @@ class Replica:
 
         conflicts = partial(self.loop.intent.conflicts, self.knowledge)
         leader = Leader(self._leads, self.knowledge, seen_s, conflicts, offer)
-        return Controller(settings, self.keys, leader, self.clock, wall_ms, self.config.lease.ttl_ms, self.log.info)
+        return Controller(settings, self.keys, leader, self.clock, wall_ms, self.config.lease.ttl_ms, log_event)
 
     def _leads(self) -> bool:
         """Return True if this replica may write: it is the leader, and etcd is initialised with a generation ID."""
@@ -219,7 +222,7 @@ class Replica:
         """Register in etcd. If the store was replaced or restored, wait for `bgplb store accept`."""
         await self.registration.register()
         if self.recollection.refusal:
-            await until_obeyed(self.registration, self.session, self.store, self.clock, self.log.info)
+            await until_obeyed(self.registration, self.session, self.store, self.clock, log_event)
             await self.registration.register()
 
     async def leave(self) -> None:
@@ -297,6 +300,23 @@ class Replica:
         """Return the cluster status for `bgplb status`. `trouble` is an extra problem to include, or empty."""
         await self.loop.caught_up()
         return await asyncio.to_thread(self._status_builder(trouble))
+
+    async def assessed(self, trouble: str) -> dict[str, Any]:
+        """Return the cluster status with its `verdict`."""
+        await self.loop.caught_up()
+        build_status = self._status_builder(trouble)
+
+        def assess() -> dict[str, Any]:
+            status = build_status()
+            return status | {"verdict": verdict(status)}
+
+        return await asyncio.to_thread(assess)
+
+    def leader_name(self) -> str | None:
+        """Return the leader according to the cached etcd state, or None if there is none."""
+        stored = self.mirror.get(self.keys.leader)
+        leader = Reader({stored.key: stored}, self.keys).one(stored.key, dict) if stored is not None else None
+        return None if leader is None else leader.get("name")
 
     async def page(self, trouble: str) -> bytes:
         """Return the encoded data for the live status web page: the cluster status and recent history."""

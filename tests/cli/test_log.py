@@ -3,7 +3,11 @@
 import io
 import json
 import logging
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import structlog
@@ -100,3 +104,34 @@ def test_the_line_of_a_transition() -> None:
         "target": "gw-b",
         "seq": 3,
     }
+
+
+def test_failures_are_logged_above_info(stream: io.StringIO) -> None:
+    log.configure("warning", "json", role="orchestrator", name="orch-1", stream=stream)
+    for before, after in [("ActiveHealthy", "FailureDetected"), ("Idle", "Stranded"), ("Stranded", "Stranded")]:
+        log.log_event("transition", **{"from": before, "to": after})
+    for result in ("passing", "failing"):
+        log.log_event("health check", result=result)
+    log.log_event("registered")
+    log.log_event("plan carried out")
+    levels = [json.loads(line)["level"] for line in stream.getvalue().splitlines()]
+    assert levels == ["warning", "error", "warning", "warning"]
+
+
+def test_every_event_with_a_level_is_logged_somewhere() -> None:
+    files = [each for each in Path(log.__file__).parents[1].rglob("*.py") if each != Path(log.__file__)]
+    source = "".join(map(Path.read_text, files))
+    assert [event for event in log.WARNINGS | log.ERRORS if f'"{event}"' not in source] == []
+
+
+@pytest.mark.parametrize(("is_journal", "expected"), [(True, ["<6>{", "<4>{", "<3>{"]), (False, ['{"ev'] * 3)])
+def test_lines_have_a_priority_only_in_the_journal(tmp_path: Path, is_journal: bool, expected: list[str]) -> None:
+    script = (
+        "from orchestrator.daemon.log import *; configure('info', 'json', role='r', name='n')\n"
+        "log_event('started'); log_event('lease lost'); logging.error('from a library')"
+    )
+    with (tmp_path / "log").open("w") as file:
+        status = os.fstat(file.fileno())
+        environment = {"JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino + (not is_journal)}"}
+        subprocess.run([sys.executable, "-c", script], stderr=file, env=environment, check=True)
+    assert [line[:4] for line in (tmp_path / "log").read_text().splitlines()] == expected

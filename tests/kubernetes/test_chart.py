@@ -9,6 +9,7 @@ import yaml
 
 from orchestrator.config.files import parse
 from orchestrator.config.orchestrator import OrchestratorConfig
+from orchestrator.notify import receivers
 from orchestrator.version import RELEASE
 from tests.kubernetes.chart import CHART, helm, objects
 from tests.pinned import pinned
@@ -124,3 +125,17 @@ def test_the_values_of_an_earlier_release_render_the_same_objects(tmp_path: Path
 
 def test_no_rule_uses_a_cel_function_that_is_broken_in_kubernetes_1_32() -> None:
     assert (CHART.parent / "base" / "objects.yaml").read_text().count("containsCIDR") == 0
+
+
+@pytest.mark.parametrize("server", ["", "192.0.2.1"])
+def test_the_receivers_secret_appears_beside_the_configuration(server: str) -> None:
+    found = objects(f"--set=notificationsSecret=mine,server={server}")
+    (pod,) = (each["spec"]["template"]["spec"] for each in found if each["kind"] == "StatefulSet")
+    volume = next(each["projected"] for each in pod["volumes"] if each["name"] == "config")
+    assert volume["defaultMode"] == 0o440
+    assert "orchestrators" in str(volume["sources"][0])
+    assert volume["sources"][-1]["secret"] == {
+        "name": "mine",
+        "optional": True,
+        "items": [{"key": receivers.FILE, "path": receivers.FILE}],
+    }

@@ -26,6 +26,9 @@ orchestrators: 3
 # With `server`: merged into the orchestrators' configuration.
 orchestratorConfig: {}
 
+# Name of a Secret in this namespace whose entry notifications.yaml lists the receivers of notifications.
+notificationsSecret: ""
+
 # Without `server`: issue the gateways' certificates for etcd in the cluster; needs the Secret `enroller`.
 nodes: false
 

@@ -78,12 +78,23 @@ spec:
                     {{- range $file := list "orch-1.pem" "orch-1.key" "orch-2.pem" "orch-2.key" "orch-3.pem" "orch-3.key" }}
                     - {key: {{ $file }}, path: {{ $file }}}
                     {{- end }}
+              {{- with .Values.notificationsSecret }}
+              - secret: {name: {{ quote . }}, optional: true, items: [{key: notifications.yaml, path: notifications.yaml}]}
+              {{- end }}
       {{- else }}
             - {name: state, mountPath: /var/lib/bgplb}
             - {name: run, mountPath: /run/bgplb}
       volumes:
         - name: config
+          {{- with .Values.notificationsSecret }}
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: orchestrators}
+              - secret: {name: {{ quote . }}, optional: true, items: [{key: notifications.yaml, path: notifications.yaml}]}
+          {{- else }}
           secret: {secretName: orchestrators, defaultMode: 0440}
+          {{- end }}
         - name: state
           emptyDir: {}
         - name: run

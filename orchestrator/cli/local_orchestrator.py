@@ -1,0 +1,88 @@
+"""Finds and queries this host's orchestrator, for the commands that change the files beside its configuration."""
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from orchestrator.cli.environment import CliError, Environment, Exit
+
+if TYPE_CHECKING:
+    from orchestrator.config.orchestrator import OrchestratorConfig
+
+OrchestratorOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        envvar="BGPLB_CONFIG",
+        metavar="FILE",
+        help="The orchestrator's configuration. Default: /etc/bgplb/orchestrator.yaml.",
+    ),
+]
+TIMEOUT_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class LocalOrchestrator:
+    """An orchestrator's configuration, and the folder that holds it."""
+
+    config: "OrchestratorConfig"
+    folder: Path
+
+    def ask(self, request: dict[str, object]) -> dict[str, Any] | None:
+        """Send a request to the orchestrator. Returns None if it is not running. Raises CliError."""
+        from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
+
+        try:
+            return dict(ask(self.config.admin_socket, request, TIMEOUT_S))
+        except AdminError as error:
+            if isinstance(error.__cause__, FileNotFoundError | ConnectionRefusedError):
+                return None
+            raise CliError(Exit.UNREACHABLE, str(error)) from error
+        except CommandRefused as error:
+            text = "an earlier version of the orchestrator is running: systemctl restart bgplb-orchestrator"
+            raise CliError(Exit.REFUSED, text) from error
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Wait until no other command is changing the folder."""
+        descriptor = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+
+@contextmanager
+def local_orchestrator(env: Environment, path: Path | None, in_kubernetes: str) -> Iterator[LocalOrchestrator]:
+    """Load the orchestrator's configuration, and turn file errors in the block into CliError.
+
+    `in_kubernetes` says what to do instead if the orchestrators run in a cluster.
+    """
+    import errno
+
+    from orchestrator.config.files import load
+    from orchestrator.config.orchestrator import OrchestratorConfig
+    from orchestrator.config.problems import ConfigError
+
+    file = path or env.etc / "orchestrator.yaml"
+    if file.name == "cli.yaml":  # BGPLB_CONFIG serves all commands
+        file = file.with_name("orchestrator.yaml")
+    try:
+        if not file.exists():
+            text = f"{file} does not exist: run this on the server, or give --config. In Kubernetes, {in_kubernetes}"
+            raise CliError(Exit.NOT_FOUND, text)
+        yield LocalOrchestrator(load(file, OrchestratorConfig), file.absolute().parent)
+    except ConfigError as error:
+        raise CliError(Exit.BAD_INPUT, str(error)) from error
+    except PermissionError as error:
+        raise CliError(Exit.PREREQUISITE, f"{error.filename}: {error.strerror}; use sudo") from error
+    except OSError as error:
+        hint = f"; in Kubernetes, {in_kubernetes}" if error.errno == errno.EROFS else ""
+        raise CliError(Exit.CHECK_FAILED, f"{error.filename}: {error.strerror}{hint}") from error

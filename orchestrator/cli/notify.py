@@ -1,0 +1,259 @@
+"""`bgplb notify`: manage the receivers of notifications. No output or error shows a URL."""
+
+import re
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from orchestrator.cli.environment import CliError, Exit, environment
+from orchestrator.cli.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
+from orchestrator.cli.output import Format, structured, table
+
+if TYPE_CHECKING:
+    from orchestrator.notify.jobs import Job, Result
+    from orchestrator.notify.receivers import Receiver
+
+app = typer.Typer(
+    rich_markup_mode=None,
+    no_args_is_help=True,
+    help="""Get a message when the status or a pool's owner changes: by mail, ntfy, Slack, Telegram or a webhook.
+
+    Run these commands on the server. They change notifications.yaml beside the orchestrator's configuration, and apply
+    at once.
+
+    \b
+    Examples:
+      bgplb notify add ntfys://ntfy.example.net/bgplb
+      bgplb notify test
+    """,
+)
+IN_KUBERNETES = "put notifications.yaml into a Secret, and name it in the chart's value notificationsSecret"
+NOT_RUNNING = "the orchestrator is not running"
+DEFAULT_INTERVAL_S = 60
+
+
+@app.command()
+def add(
+    ctx: typer.Context,
+    url: Annotated[
+        str, typer.Argument(metavar="URL", help="An Apprise URL or an HTTP URL; '-' reads it from standard input.")
+    ],
+    name: Annotated[
+        str | None, typer.Option("--name", metavar="NAME", help="Name of the receiver. Default: its kind.")
+    ] = None,
+    heartbeat: Annotated[
+        bool, typer.Option("--heartbeat", help="Send no messages, but request this HTTP URL while the status is OK.")
+    ] = False,
+    interval: Annotated[
+        int | None,
+        typer.Option(
+            "--interval", metavar="SECONDS", min=10, max=86_400, help="Time between two heartbeats. Default: 60."
+        ),
+    ] = None,
+    config: OrchestratorOption = None,
+) -> None:
+    """Add a receiver. An HTTP URL that belongs to no known service gets each message as JSON.
+
+    A URL usually contains a secret. With '-' it stays out of the shell's history and the process list.
+
+    \b
+    Examples:
+      bgplb notify add ntfys://ntfy.example.net/bgplb
+      bgplb notify add 'mailtos://USER:PASSWORD@example.net?smtp=mail.example.net&to=me@example.net'
+      bgplb notify add --name dns https://hooks.example.net/bgplb
+      bgplb notify add --heartbeat https://monitor.example.net/ping/TOKEN
+      bgplb notify add - < url.txt
+    """
+    from orchestrator.config.sections import DNS_LABEL, NAME_RULE
+    from orchestrator.notify.receivers import FILE, MAX_RECEIVERS, Receiver
+    from orchestrator.site import receivers
+
+    if interval is not None and not heartbeat:
+        raise typer.BadParameter("--interval needs --heartbeat")
+    if name is not None and not re.fullmatch(DNS_LABEL, name):
+        raise CliError(Exit.BAD_INPUT, f"--name must be {NAME_RULE}")
+    interval_s = (interval or DEFAULT_INTERVAL_S) if heartbeat else None
+    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
+        url = _read_url() if url == "-" else url
+        service = _service(url, interval_s)
+        with local.locked():
+            present = receivers.read(local.folder / FILE)
+            if same := next((each for each in present if each.url == url), None):
+                if same.heartbeat_s != interval_s or name not in (None, same.name):
+                    text = f"receiver {same.name} has this URL; to change it, first: bgplb notify remove {same.name}"
+                    raise CliError(Exit.REFUSED, text)
+                print(f"receiver {same.name} already has this URL")
+                return
+            taken = [each.name for each in present]
+            if name in taken:
+                raise CliError(
+                    Exit.REFUSED, f"the name {name} is taken; choose another, or: bgplb notify remove {name}"
+                )
+            if len(present) >= MAX_RECEIVERS:
+                raise CliError(Exit.REFUSED, f"at most {MAX_RECEIVERS} receivers are allowed; remove one first")
+            name = name or receivers.default_name(url, taken, heartbeat=heartbeat)
+            added = Receiver(name=name, url=url, heartbeat_s=interval_s)
+            receivers.write(local.folder / FILE, [*present, added], local.config)
+        print(f"added receiver {name}: {service}")
+        _check_applied(local)
+        print(f"next: bgplb notify test {name}")
+
+
+def _read_url() -> str:
+    from orchestrator.notify.receivers import MAX_URL
+
+    if sys.stdin.isatty():
+        return str(typer.prompt("URL", hide_input=True, err=True)).strip()
+    return sys.stdin.buffer.read(2 * MAX_URL).decode(errors="replace").strip()
+
+
+def _service(url: str, interval_s: int | None) -> str:
+    """Return the name of the service that `url` belongs to, without contacting it. Raises CliError."""
+    from orchestrator.notify.jobs import Job, is_http
+    from orchestrator.notify.receivers import URL_RULE, is_url
+
+    if not is_url(url):
+        raise CliError(Exit.BAD_INPUT, f"the URL must be {URL_RULE}; 'bgplb notify add --help' has examples")
+    if interval_s is not None:
+        if not is_http(url):
+            raise CliError(Exit.BAD_INPUT, "the URL of a heartbeat must be a valid http:// or https:// URL")
+        return f"a heartbeat every {interval_s} s while the status is OK"
+    (result,) = _run([Job("check", "new", url)])
+    if result.error:
+        raise CliError(Exit.BAD_INPUT, f"URL: {result.error}; 'bgplb notify add --help' has examples")
+    return result.service
+
+
+def _run(jobs: "Sequence[Job]") -> "list[Result]":
+    import asyncio
+
+    from orchestrator.notify.jobs import TIMEOUT_S
+    from orchestrator.wiring.sender_process import run_jobs
+
+    async def collect() -> "list[Result]":
+        return [result async for result in run_jobs(jobs, TIMEOUT_S)]
+
+    return asyncio.run(collect())
+
+
+def _check_applied(local: LocalOrchestrator) -> None:
+    report = local.ask({"cmd": "notify"})
+    if report is None:
+        print(f"{NOT_RUNNING}; the change applies when it starts")
+    elif report["problem"]:
+        raise CliError(Exit.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
+    if len(local.config.etcd.endpoints) > 1:
+        print("only the leader sends: make the same change on every orchestrator's host")
+
+
+@app.command("list")
+def list_receivers(
+    ctx: typer.Context,
+    output: Annotated[
+        Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")
+    ] = Format.TABLE,
+    config: OrchestratorOption = None,
+) -> None:
+    """List the receivers, with their last delivery and any error. URLs are hidden.
+
+    \b
+    Example:
+      bgplb notify list
+    """
+    from orchestrator.notify.receivers import FILE, scheme_of
+    from orchestrator.site import receivers
+
+    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
+        present, report = receivers.read(local.folder / FILE), local.ask({"cmd": "notify"})
+    problem = NOT_RUNNING if report is None else report["problem"]
+    deliveries = {each["name"]: each for each in (report or {}).get("receivers", ())}
+    unknown = dict.fromkeys(("last_delivered", "queued", "dropped", "error"))
+    found = [
+        {"name": each.name, "url": f"{scheme_of(each.url)}://***", "heartbeat_s": each.heartbeat_s}
+        | deliveries.get(each.name, unknown)
+        for each in present
+    ]
+    if not structured({"schema": 1, "receivers": found, "problem": problem}, output):
+        columns = ["NAME", "URL", "GETS", "LAST DELIVERY (UTC)", "QUEUED", "DROPPED", "ERROR"]
+        table(columns, list(map(_row, found)), "no receivers; add one with 'bgplb notify add URL'")
+        if problem and found:
+            print(f"warning: {problem}", file=sys.stderr)
+
+
+def _row(receiver: dict[str, Any]) -> list[object]:
+    gets = f"a ping every {receiver['heartbeat_s']} s" if receiver["heartbeat_s"] else "changes"
+    last = (receiver["last_delivered"] or "")[:19].replace("T", " ")
+    return [receiver["name"], receiver["url"], gets, last, receiver["queued"], receiver["dropped"], receiver["error"]]
+
+
+@app.command()
+def test(
+    ctx: typer.Context,
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="Test only this receiver.")] = None,
+    config: OrchestratorOption = None,
+) -> None:
+    """Have the orchestrator send a test message to each receiver, or ping a heartbeat. Exit code 1 if one fails.
+
+    \b
+    Examples:
+      bgplb notify test
+      bgplb notify test ntfys
+    """
+    from dataclasses import asdict
+    from uuid import uuid4
+
+    from orchestrator.notify.events import trial
+    from orchestrator.notify.notifier import trial_jobs
+    from orchestrator.notify.receivers import FILE
+    from orchestrator.site import receivers
+
+    env = environment(ctx)
+    with local_orchestrator(env, config, IN_KUBERNETES) as local:
+        chosen = _select(receivers.read(local.folder / FILE), name)
+        report = local.ask({"cmd": "notify", "test": name})
+    if report is None:
+        print(f"warning: {NOT_RUNNING}, so this command sends the test itself", file=sys.stderr)
+        results = list(map(asdict, _run(trial_jobs(chosen, trial(str(uuid4()), local.config.name, env.wall_ms())))))
+    elif report["problem"]:
+        raise CliError(Exit.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
+    else:
+        results = report["results"]
+    for result in sorted(results, key=lambda result: result["receiver"]):
+        print(f"{result['receiver']}: {'FAILED: ' + result['error'] if result['error'] else 'delivered'}")
+    if any(result["error"] for result in results):
+        raise typer.Exit(Exit.CHECK_FAILED)
+
+
+@app.command()
+def remove(
+    ctx: typer.Context,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The receiver's name, or its URL.")],
+    config: OrchestratorOption = None,
+) -> None:
+    """Remove a receiver, and drop the messages that wait for it.
+
+    \b
+    Example:
+      bgplb notify remove ntfys
+    """
+    from orchestrator.notify.receivers import FILE
+    from orchestrator.site import receivers
+
+    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
+        with local.locked():
+            present = receivers.read(local.folder / FILE)
+            (removed,) = _select(present, next((each.name for each in present if each.url == name), name))
+            receivers.write(local.folder / FILE, [each for each in present if each != removed], local.config)
+        print(f"removed receiver {removed.name}")
+        _check_applied(local)
+
+
+def _select(present: "Sequence[Receiver]", name: str | None) -> "list[Receiver]":
+    """Return the receiver `name`, or all. Raises CliError, without repeating `name`, which may be a mistyped URL."""
+    if not present:
+        raise CliError(Exit.NOT_FOUND, "there are no receivers; add one with 'bgplb notify add URL'")
+    if chosen := [each for each in present if name in (None, each.name)]:
+        return chosen
+    raise CliError(Exit.NOT_FOUND, f"there is no such receiver; there are: {', '.join(each.name for each in present)}")

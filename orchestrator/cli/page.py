@@ -1,0 +1,102 @@
+"""`bgplb page`: turn the live page on or off."""
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from orchestrator.cli.environment import CliError, Exit, environment
+from orchestrator.cli.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
+
+app = typer.Typer(
+    rich_markup_mode=None,
+    no_args_is_help=True,
+    help="""Turn the live status page on or off. It is read-only and has no login.
+
+    Run this on the server. It writes page.yaml beside the orchestrator's configuration, and applies at once.
+
+    \b
+    Example:
+      bgplb page on
+    """,
+)
+IN_KUBERNETES = "set the chart's value orchestratorConfig.http.page"
+
+
+@app.command()
+def on(
+    ctx: typer.Context,
+    listen: Annotated[
+        str | None,
+        typer.Option("--listen", metavar="ADDRESS:PORT", help="Also serve it at this address, such as a VPN's."),
+    ] = None,
+    names: Annotated[
+        list[str] | None,
+        typer.Option("--name", metavar="HOST", help="Allow opening it by this host name. May be repeated."),
+    ] = None,
+    config: OrchestratorOption = None,
+) -> None:
+    """Serve the live page, by default only on this host: http://127.0.0.1:9177/.
+
+    \b
+    Examples:
+      bgplb page on
+      bgplb page on --listen 10.8.0.1:8080 --name status.example.net
+    """
+    from ipaddress import ip_address
+
+    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
+        addresses = list(dict.fromkeys(filter(None, (listen, local.config.http.listen))))
+        if not addresses:
+            raise CliError(Exit.BAD_INPUT, "the orchestrator's http.listen is null: give --listen ADDRESS:PORT")
+        _switch(local, {"enabled": True, "listen": listen, "names": names or []})
+    for address in addresses:
+        host, _, port = address.rpartition(":")
+        print(f"the live page is on: http://{address}/")
+        if not ip_address(host.strip("[]")).is_loopback:
+            print("  it has no login: whoever reaches that address sees the site's names and addresses")
+        elif len(addresses) == 1:
+            print(f"  from another computer: ssh -L {port}:{address} THIS-HOST, then open http://localhost:{port}/")
+
+
+@app.command()
+def off(ctx: typer.Context, config: OrchestratorOption = None) -> None:
+    """Stop serving the live page.
+
+    \b
+    Example:
+      bgplb page off
+    """
+    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
+        _switch(local, {"enabled": False})
+    print("the live page is off")
+
+
+def _switch(local: LocalOrchestrator, settings: dict[str, Any]) -> None:
+    """Write the settings, and restore the previous ones if the orchestrator cannot apply them."""
+    import yaml
+
+    from orchestrator.config.files import parse
+    from orchestrator.config.page import FILE, PageSettings
+
+    file, content = local.folder / FILE, yaml.safe_dump(settings, sort_keys=False).encode()
+    parse(content, PageSettings, "bgplb page on")
+    with local.locked():
+        before = file.read_bytes() if file.exists() else None
+        _write(file, b"# Written by 'bgplb page'. It overrides http.page in the configuration.\n" + content)
+        answer = local.ask({"cmd": "page"})
+        if answer is None:
+            print("the orchestrator is not running; the change applies when it starts")
+        elif answer["problem"]:
+            _write(file, before)
+            local.ask({"cmd": "page"})
+            raise CliError(Exit.REFUSED, f"{settings.get('listen') or file}: {answer['problem']}; nothing was changed")
+
+
+def _write(file: Path, content: bytes | None) -> None:
+    from dataplane.host import atomic_file
+
+    if content is None:
+        file.unlink()
+    else:
+        atomic_file.write(file, content, mode=0o644)

@@ -1,0 +1,132 @@
+"""Decides when a change of the verdict or of a pool's owner has settled and is worth a message. No I/O."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from fsm.service import SERVICE_DEGRADED
+from fsm.types import PoolState
+from orchestrator.status.verdict import OLD_MS, Word, lost_pools, trouble
+
+Json = dict[str, Any]
+
+SETTLE_S = 4.0
+"""How long a new state must last. Anything shorter is part of a move, a restart or a glitch."""
+SLOW_SETTLE_S = 15.0
+"""The same for a DEGRADED that is usually on its way to OUTAGE or OK, such as while health checks disagree."""
+UNSETTLED_S = 30.0
+"""A site that keeps changing for this long is reported in its worst state."""
+GRACE_S = 45.0
+"""How long agents get to come back after the orchestrator or etcd has started, as after a reboot."""
+FLAP_WINDOW_MS, FLAP_MESSAGES = 3_600_000, 6
+HOLD_DOWN_S, MAX_HOLD_DOWN_S = 60.0, 900.0
+"""From FLAP_MESSAGES messages within the window, all but worse news must last this long, doubling with each message."""
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The facts whose change is reported. It has no message texts, which contain ages and counters."""
+
+    verdict: str = str(Word.OK)
+    owners: Mapping[str, str] = field(default_factory=dict)
+    unserved: tuple[str, ...] = ()
+    failed_gateways: tuple[str, ...] = ()
+    store_down: bool = False
+
+    def moves_since(self, before: "Snapshot") -> dict[str, tuple[str, str]]:
+        """Map each pool that has another owner than in `before` to (old, new). A new or deleted pool has not moved."""
+        pairs = ((pool, before.owners.get(pool, owner), owner) for pool, owner in self.owners.items())
+        return {pool: (old, new) for pool, old, new in pairs if old != new}
+
+    def differs_from(self, before: "Snapshot") -> bool:
+        """Whether there is anything to report since `before`."""
+        return replace(self, owners={}) != replace(before, owners={}) or bool(self.moves_since(before))
+
+    @property
+    def severity(self) -> tuple[int, int, int]:
+        """A sort key, from best to worst."""
+        return _RANK.get(self.verdict, 0), len(self.unserved), len(self.failed_gateways)
+
+
+_RANK = {str(word): rank for rank, word in enumerate(Word)}
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """A snapshot with the status JSON (including `verdict`) that explains it."""
+
+    snapshot: Snapshot
+    status: Json
+    at_ms: int
+
+
+def observe(status: Json, reported: Snapshot, at_ms: int) -> Observation:
+    """Reduce the status JSON to a snapshot. Stale data shows nothing new, so it keeps the facts last `reported`."""
+    word = status["verdict"]["word"]
+    if not 0 <= status["store"]["age_ms"] <= OLD_MS:
+        return Observation(replace(reported, verdict=word, store_down=True), status, at_ms)
+    pools = (pool for pool in status["pools"] if pool["owner"] and pool["state"] != PoolState.TERMINATING)
+    failed = () if word == Word.OK else sorted({each["name"] for each in status["gateways"] if trouble(each)})
+    owners = {pool["name"]: pool["owner"] for pool in pools}
+    return Observation(Snapshot(word, owners, tuple(sorted(lost_pools(status))), tuple(failed)), status, at_ms)
+
+
+def hold_down_s(sent_ms: Sequence[int], now_ms: int) -> float:
+    """Return how long news that is not worse must last, given the times of earlier messages; usually 0."""
+    excess = sum(0 <= now_ms - each < FLAP_WINDOW_MS for each in sent_ms) - FLAP_MESSAGES
+    return 0.0 if excess < 0 else min(HOLD_DOWN_S * 2.0 ** min(excess, 10), MAX_HOLD_DOWN_S)
+
+
+class Debouncer:
+    """Turns a series of observations into settled changes. Times are seconds on a monotonic clock."""
+
+    def __init__(self, started_s: float) -> None:
+        self._grace_until_s = started_s + GRACE_S
+        self._last: Snapshot | None = None
+        self._stable_since_s = started_s
+        self._worst: Observation | None = None
+        """The worst observation since the site left the reported state, which it did at `_left_s`."""
+        self._left_s = started_s
+
+    def reset(self) -> None:
+        """Forget the observations, because another orchestrator is reporting. A takeover needs no grace period."""
+        self._last = self._worst = None
+
+    def settled(self, seen: Observation, reported: Snapshot, now_s: float, hold_s: float) -> Observation | None:
+        """Take one observation, and return the one to report now, if any. `hold_s` comes from `hold_down_s`."""
+        current = seen.snapshot
+        if self._last is not None and self._last.store_down and not current.store_down:
+            self._grace_until_s = now_s + GRACE_S
+        if self._last is None or current.differs_from(self._last):
+            self._stable_since_s = now_s
+        self._last = current
+        stable_s = now_s - self._stable_since_s
+        if current.verdict == Word.OK:
+            self._grace_until_s = now_s
+        if not current.differs_from(reported):
+            if stable_s >= SETTLE_S:
+                self._worst = None
+            return None
+        if now_s < self._grace_until_s:
+            self._worst = None
+            return None
+        if self._worst is None:
+            self._left_s = now_s
+        if self._worst is None or current.severity >= self._worst.snapshot.severity:
+            self._worst = seen
+        worst = self._worst
+        if stable_s >= max(_settle_s(seen, reported), 0.0 if current.severity > reported.severity else hold_s):
+            self._worst = None
+            return seen
+        if now_s - self._left_s >= UNSETTLED_S and worst.snapshot.severity > reported.severity:
+            self._worst = None
+            return worst
+        return None
+
+
+def _settle_s(seen: Observation, reported: Snapshot) -> float:
+    current = seen.snapshot
+    if current.verdict != Word.DEGRADED or set(current.failed_gateways) - set(reported.failed_gateways):
+        return SETTLE_S
+    conditions = (each["type"] for pool in seen.status["pools"] for each in pool["conditions"])
+    return SLOW_SETTLE_S if current.severity < reported.severity or SERVICE_DEGRADED in conditions else SETTLE_S

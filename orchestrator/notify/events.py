@@ -1,0 +1,125 @@
+"""The event that describes a settled change, and its text. The fields of `Event` are the webhook's interface."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from fsm.listing import few
+from fsm.wording import shown
+from orchestrator.daemon.clock import iso
+from orchestrator.notify.changes import Observation, Snapshot
+from orchestrator.status.history import reason
+from orchestrator.status.units import count, duration
+from orchestrator.status.verdict import Word
+
+MAX_REASONS, MAX_MOVES_SHOWN, MAX_TITLE = 8, 5, 150
+STORE_DOWN = "etcd does not answer; traffic may still flow, and the edges can fail over by their armed plans"
+FLAPPING = "The status keeps changing. A recovery or another move is reported only after it has lasted {}."
+_TYPES = {str(Word.OK): "success", str(Word.OUTAGE): "failure"}
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """Pools that went from one gateway to another. `cause` is that of the first pool."""
+
+    previous_owner: str
+    owner: str
+    cause: str
+    pools: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """A settled change, or with `kind` "test" a test message. `id` is the same in every retry."""
+
+    id: str
+    kind: str
+    time: str
+    orchestrator: str
+    verdict: str
+    previous_verdict: str
+    summary: str
+    reasons: tuple[str, ...] = ()
+    moves: tuple[Move, ...] = ()
+    unserved_pools: tuple[str, ...] = ()
+    failed_gateways: tuple[str, ...] = ()
+    recovered_pools: tuple[str, ...] = ()
+    recovered_gateways: tuple[str, ...] = ()
+    hold_down_s: int = 0
+    schema: int = 1
+
+
+def describe(seen: Observation, before: Snapshot, id_: str, orchestrator: str, hold_down_s: float) -> Event:
+    """Return the event for the change from `before` to `seen`."""
+    now, verdict = seen.snapshot, seen.status["verdict"]
+    reasons = [STORE_DOWN] if now.store_down else verdict["reasons"]
+    more = [f"and {len(reasons) - MAX_REASONS} more: 'bgplb status -o wide'"] * (len(reasons) > MAX_REASONS)
+    groups: dict[tuple[str, str], list[str]] = {}
+    for pool, owners in sorted(now.moves_since(before).items()):
+        groups.setdefault(owners, []).append(pool)
+    last_moves = {pool["name"]: pool["last_move"] or {} for pool in seen.status["pools"]}
+    return Event(
+        id=id_,
+        kind="change",
+        time=iso(seen.at_ms) or "",
+        orchestrator=orchestrator,
+        verdict=now.verdict,
+        previous_verdict=before.verdict,
+        summary=shown(verdict["text"]),
+        reasons=(*map(shown, reasons[:MAX_REASONS]), *more),
+        moves=tuple(Move(*owners, _cause(last_moves[pools[0]]), tuple(pools)) for owners, pools in groups.items()),
+        unserved_pools=now.unserved,
+        failed_gateways=now.failed_gateways,
+        recovered_pools=tuple(sorted(set(before.unserved).difference(now.unserved) & now.owners.keys())),
+        recovered_gateways=tuple(
+            each["name"]
+            for each in seen.status["gateways"]
+            if each["ready"] and each["name"] in before.failed_gateways and each["name"] not in now.failed_gateways
+        ),
+        hold_down_s=round(hold_down_s),
+    )
+
+
+def _cause(last_move: dict[str, Any]) -> str:
+    return shown(reason(last_move.get("cause", "cause unknown"), last_move.get("evidence", {})))
+
+
+def trial(id_: str, orchestrator: str, now_ms: int) -> Event:
+    """Return the event that `bgplb notify test` sends."""
+    return Event(id_, "test", iso(now_ms) or "", orchestrator, "", "", "This receiver works.")
+
+
+def message(event: Event) -> dict[str, Any]:
+    """Return what a receiver gets: a one-line `title`, a plain-text `message`, Apprise's `type`, and the `event`."""
+    moves = [
+        f"{few(each.pools)} moved from {each.previous_owner} to {each.owner}: {each.cause}" for each in event.moves
+    ]
+    if len(moves) > MAX_MOVES_SHOWN:
+        moves[MAX_MOVES_SHOWN:] = [f"and {len(moves) - MAX_MOVES_SHOWN} more moves: 'bgplb history'"]
+    lines = [*event.reasons, *moves, *_recoveries(event), event.summary]
+    if event.hold_down_s:
+        lines.append(FLAPPING.format(duration(event.hold_down_s * 1000)))
+    was = f", was {event.previous_verdict}" if event.previous_verdict != event.verdict else ""
+    lines.append(f"{event.time[:19].replace('T', ' ')} UTC on {event.orchestrator}{was}")
+    return {
+        "title": shown(f"bgplb {event.verdict or 'test'}: {_headline(event)}", MAX_TITLE),
+        "message": "\n".join(shown(line, 1000) for line in lines),
+        "type": "info" if event.kind == "test" else _TYPES.get(event.verdict, "warning"),
+        "event": msgspec.to_builtins(event),
+    }
+
+
+def _recoveries(event: Event) -> list[str]:
+    kinds = {"served again": event.recovered_pools, "ready again": event.recovered_gateways}
+    return [f"{few(names)} {'is' if len(names) == 1 else 'are'} {what}" for what, names in kinds.items() if names]
+
+
+def _headline(event: Event) -> str:
+    if event.unserved_pools:
+        return f"nobody serves {few(event.unserved_pools)}"
+    if event.moves:
+        pools = [pool for move in event.moves for pool in move.pools]
+        what = pools[0] if len(pools) == 1 else count(len(pools), "pool")
+        return f"{what} moved to {few({move.owner for move in event.moves})}"
+    return next(iter([*event.reasons, *_recoveries(event), event.summary]))

@@ -1,0 +1,268 @@
+"""Watches the verdict, logs its settled changes, and delivers them and the heartbeats to the receivers.
+
+The leader reports. While there is none, as when etcd is down, the orchestrator that reported last carries on.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Protocol
+
+import structlog
+
+from fsm.listing import few
+from fsm.ports import Clock
+from orchestrator.config.problems import ConfigError
+from orchestrator.config.yaml_text import MAX_BYTES
+from orchestrator.daemon.clock import iso
+from orchestrator.notify import events, receivers
+from orchestrator.notify.changes import FLAP_WINDOW_MS, Debouncer, Observation, hold_down_s, observe
+from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, Transport
+from orchestrator.notify.receivers import Receiver
+from orchestrator.notify.state import Delivery, Queued, SharedState
+from orchestrator.status.verdict import Word
+from orchestrator.store.secret_files import read_secret
+
+Json = dict[str, Any]
+
+TICK_S = 1.0
+POOLS_PER_TICK = 100
+"""A larger site is examined less often in proportion, to keep the share of CPU time constant."""
+LEADERLESS_S = 5.0
+"""How long the last sender waits for a new leader before it carries on."""
+RETRY_S, MAX_RETRY_S = 5.0, 600.0
+TEST_TIMEOUT_S = 8.0
+"""Below the admin socket's request timeout."""
+DRAIN_S = 3.0
+_LEVELS = {str(Word.OK): "info", str(Word.OUTAGE): "error"}
+
+
+class Site(Protocol):
+    """What the notifier needs from its orchestrator."""
+
+    def leads(self) -> bool:
+        """Whether this orchestrator is the leader."""
+
+    def follows(self) -> bool:
+        """Whether another orchestrator is known to be the leader."""
+
+    def store_is_current(self) -> bool:
+        """Whether etcd answers and is the store that this orchestrator accepts."""
+
+    async def assessed(self) -> Json:
+        """Return the status JSON, with `verdict`."""
+
+
+@dataclass(slots=True)
+class _Schedule:
+    """When a receiver may be contacted next, on the monotonic clock. `ping` is a heartbeat's last result."""
+
+    due_s: float = 0.0
+    failures: int = 0
+    ping: Delivery = Delivery()  # noqa: RUF009 - it is immutable
+
+
+class Notifier:
+    """Runs in every orchestrator. `file` is the receivers file, which is read again at every tick."""
+
+    def __init__(
+        self,
+        name: str,
+        file: Path,
+        site: Site,
+        state: SharedState,
+        transport: Transport,
+        clock: Clock,
+        wall_ms: Callable[[], int],
+        new_id: Callable[[], str],
+    ) -> None:
+        self._name, self._file, self._site, self._state, self._transport = name, file, site, state, transport
+        self._clock, self._wall_ms, self._new_id = clock, wall_ms, new_id
+        self._log = structlog.get_logger()
+        self._receivers: dict[Receiver, _Schedule] = {}
+        self._content: bytes | None = None
+        self._problem = ""
+        """Why the receivers file was rejected. The last good one stays in force."""
+        self._debouncer = Debouncer(clock.now())
+        self._leader_seen_s = self._examine_s = clock.now()
+        self._healthy = self._stopping = False
+        self._busy: set[str] = set()
+        self._batches: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> None:
+        """Run until cancelled. No error ends it, because that would end the orchestrator."""
+        last_error = ""
+        try:
+            while True:
+                try:
+                    await self.tick()
+                    last_error = ""
+                except Exception as error:  # noqa: BLE001 - logged once, with its traceback
+                    if last_error != (last_error := repr(error)):
+                        self._log.exception("internal error")
+                await self._clock.sleep(TICK_S)
+        finally:
+            for batch in self._batches:
+                batch.cancel()
+            await asyncio.gather(*self._batches, return_exceptions=True)
+
+    async def drain(self) -> None:
+        """Let deliveries under way finish and be recorded, so that the next leader does not repeat them."""
+        self._stopping = True
+        if self._batches:
+            await asyncio.wait(self._batches, timeout=DRAIN_S)
+
+    async def tick(self) -> None:
+        """Examine the site if this orchestrator reports, and start the deliveries that are due."""
+        self._reload()
+        if self._site.store_is_current():
+            self._state.refresh()
+        if reports := self._reports():
+            await self._examine()
+        else:
+            self._debouncer.reset()
+            self._healthy = False
+        await self._state.save(etcd=self._site.store_is_current())
+        if reports and not self._stopping and (jobs := list(self._due_jobs())):
+            self._busy.update(job.receiver for job in jobs)
+            batch = asyncio.create_task(self._deliver(jobs), name="notifications")
+            self._batches.add(batch)
+            batch.add_done_callback(self._batches.discard)
+
+    def _reports(self) -> bool:
+        if self._site.leads() or self._site.follows():
+            self._leader_seen_s = self._clock.now()
+            return self._site.leads()
+        return self._state.value.sender == self._name and self._clock.now() - self._leader_seen_s >= LEADERLESS_S
+
+    def _reload(self) -> None:
+        problem = ""
+        try:
+            try:
+                content = read_secret(self._file, most_bytes=MAX_BYTES + 1)
+            except FileNotFoundError:
+                content = b""
+            if content == self._content:
+                return
+            self._content = content
+            loaded = receivers.parse(content, self._file)
+            self._receivers = {each: self._receivers.get(each, _Schedule()) for each in loaded}
+        except OSError as error:
+            self._content, problem = None, f"{self._file}: {error.strerror}"
+        except ConfigError as error:
+            problem = str(error)
+        if problem and problem != self._problem:
+            self._log.warning("receivers refused", problem=problem)
+        self._problem = problem
+
+    async def _examine(self) -> None:
+        """Queue a message if a change has settled. A site without receivers only logs it, and stores nothing."""
+        seen = None
+        if self._clock.now() >= self._examine_s:
+            status = await self._site.assessed()
+            self._examine_s = self._clock.now() + TICK_S * (len(status["pools"]) // POOLS_PER_TICK)
+            seen = observe(status, self._state.value.reported, self._wall_ms())
+            self._healthy = seen.snapshot.verdict == Word.OK
+        state, now_ms = replace(self._state.value, sender=self._name), self._wall_ms()
+        names = tuple(each.name for each in self._receivers if each.heartbeat_s is None)
+        if seen is not None:
+            hold_s = hold_down_s(state.sent_ms, now_ms)
+            if (change := self._debouncer.settled(seen, state.reported, self._clock.now(), hold_s)) is not None:
+                sent_ms = (*(each for each in state.sent_ms if 0 <= now_ms - each < FLAP_WINDOW_MS), now_ms)
+                sent_ms = sent_ms if names else ()  # the log is not damped
+                queued = Queued(self._announce(change, hold_down_s(sent_ms, now_ms)), now_ms, names)
+                state = replace(state, reported=change.snapshot, sent_ms=sent_ms, queue=(*state.queue, queued))
+            elif not seen.snapshot.differs_from(state.reported):
+                state = replace(state, reported=seen.snapshot)  # pools were added or deleted
+        known = {name for each in state.queue for name in each.receivers} if self._problem else set()
+        self._state.update(state.pruned({*names, *known}, now_ms), durable=bool(names or state.version))
+
+    def _announce(self, change: Observation, hold_s: float) -> events.Event:
+        event = events.describe(change, self._state.value.reported, self._new_id(), self._name, hold_s)
+        getattr(self._log, _LEVELS.get(event.verdict, "warning"))(
+            "status changed",
+            verdict=event.verdict,
+            previous=event.previous_verdict,
+            summary=event.summary,
+            reasons=event.reasons,
+            moves=[f"{few(each.pools)}: {each.previous_owner} -> {each.owner}" for each in event.moves],
+        )
+        return event
+
+    def _due_jobs(self) -> Iterator[Job]:
+        for receiver, schedule in self._receivers.items():
+            if receiver.name in self._busy or self._clock.now() < schedule.due_s:
+                continue
+            if receiver.heartbeat_s is not None:
+                if self._healthy:
+                    schedule.due_s = self._clock.now() + receiver.heartbeat_s
+                    yield Job("ping", receiver.name, receiver.url)
+            elif waiting := self._state.value.waiting_for(receiver.name):
+                yield Job("send", receiver.name, receiver.url, events.message(waiting[0]))
+
+    async def _deliver(self, jobs: Sequence[Job]) -> None:
+        pending = {job.receiver: job for job in jobs}
+        try:
+            async for result in self._transport(jobs, TIMEOUT_S):
+                self._record(pending.pop(result.receiver), result.error)
+                self._busy.discard(result.receiver)
+                await self._state.save(etcd=self._site.store_is_current())
+        finally:
+            self._busy.difference_update(pending)
+
+    def _record(self, job: Job, error: str) -> None:
+        found = (item for item in self._receivers.items() if (item[0].name, item[0].url) == (job.receiver, job.url))
+        receiver, schedule = next(found, (None, None))
+        if receiver is None or schedule is None:
+            return  # removed meanwhile
+        if error and not schedule.failures:
+            self._log.warning("notification failed; retrying", receiver=job.receiver, reason=error)
+        elif not error and (job.action == "send" or schedule.failures):
+            self._log.info("notification delivered", receiver=job.receiver)
+        if error:
+            delay_s = min(RETRY_S * 2 ** min(schedule.failures, 10), receiver.heartbeat_s or MAX_RETRY_S)
+            schedule.due_s = self._clock.now() + delay_s
+        schedule.failures = schedule.failures + 1 if error else 0
+        if job.action == "ping":
+            schedule.ping = replace(schedule.ping, error=error) if error else Delivery(self._wall_ms())
+        else:
+            event_id = job.message["event"]["id"]
+            self._state.update(self._state.value.after_attempt(job.receiver, event_id, error, self._wall_ms()))
+
+    # Admin socket handlers
+
+    def report(self) -> Json:
+        """Return each receiver's delivery status, for `bgplb notify list` and `bgplb doctor`."""
+        self._reload()
+        state, rows = self._state.value, []
+        for receiver, schedule in self._receivers.items():
+            delivery = schedule.ping if receiver.heartbeat_s else state.deliveries.get(receiver.name, Delivery())
+            rows.append(
+                {
+                    "name": receiver.name,
+                    "last_delivered": iso(delivery.delivered_ms) if delivery.delivered_ms else None,
+                    "queued": len(state.waiting_for(receiver.name)),
+                    "dropped": delivery.dropped,
+                    "error": delivery.error or None,
+                }
+            )
+        return {"sender": state.sender or None, "problem": self._problem or None, "receivers": rows}
+
+    async def test(self, name: str | None) -> list[Result]:
+        """Send a test message or a ping to one receiver or all. Messages that wait for a working one are retried."""
+        self._reload()
+        chosen = {each.name: each for each in self._receivers if name in (None, each.name)}
+        jobs = trial_jobs(list(chosen.values()), events.trial(self._new_id(), self._name, self._wall_ms()))
+        results = [result async for result in self._transport(jobs, TEST_TIMEOUT_S)]
+        for result in results:
+            with suppress(KeyError):  # removed meanwhile
+                if not result.error and self._receivers[chosen[result.receiver]].failures:
+                    self._receivers[chosen[result.receiver]].due_s = 0.0
+        return results
+
+
+def trial_jobs(chosen: Sequence[Receiver], event: events.Event) -> list[Job]:
+    """Return the jobs of `bgplb notify test`."""
+    return [Job("ping" if each.heartbeat_s else "send", each.name, each.url, events.message(event)) for each in chosen]

@@ -1,0 +1,112 @@
+"""The receivers file, notifications.yaml. Its URLs are secrets, so no error or representation shows one."""
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Self
+
+import yaml
+from pydantic import Field, ValidationError, model_validator
+
+from orchestrator.config.problems import ConfigError, Problem, refuse, setting
+from orchestrator.config.sections import DNS_LABEL, NAME_RULE, Section
+from orchestrator.config.yaml_text import YamlError, documents
+from orchestrator.notify.jobs import is_http
+
+FILE = "notifications.yaml"
+"""The file is in the same folder as the orchestrator's configuration."""
+MAX_RECEIVERS, MAX_URL = 16, 4096
+MIN_INTERVAL_S, MAX_INTERVAL_S = 10, 86_400
+URL_RULE = f"SCHEME://..., without spaces and at most {MAX_URL} characters"
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9]{1,31}://[^\s\x00-\x1f\x7f]*")
+_HEADER = "# Changed by 'bgplb notify'. Edits apply at once. The URLs are secrets.\n"
+
+
+def is_url(text: str) -> bool:
+    """Whether `text` has the form of a receiver's URL. Only Apprise knows whether it names a service."""
+    return len(text) <= MAX_URL and _URL.fullmatch(text) is not None
+
+
+def scheme_of(url: str) -> str:
+    """Return the scheme, the only part of a URL that is safe to show: some services put a token in the host part."""
+    return url.partition(":")[0].lower()
+
+
+class Receiver(Section):
+    """Where messages go or, with `heartbeat_s`, what is pinged while the status is OK."""
+
+    name: str = setting(..., "Name in logs and commands", allowed=NAME_RULE, pattern=DNS_LABEL)
+    url: str = setting(..., "Apprise URL, or an HTTP URL", allowed=URL_RULE, repr=False)
+    heartbeat_s: int | None = setting(
+        None,
+        "Request the URL at this interval while the status is OK, instead of sending it messages",
+        allowed=f"{MIN_INTERVAL_S} to {MAX_INTERVAL_S} seconds",
+        ge=MIN_INTERVAL_S,
+        le=MAX_INTERVAL_S,
+    )
+
+    @model_validator(mode="after")
+    def _check_url(self) -> Self:
+        if not is_url(self.url):
+            refuse([("url", URL_RULE)])
+        if self.heartbeat_s is not None and not is_http(self.url):
+            refuse([("url", "an http:// or https:// URL for a heartbeat")])
+        return self
+
+
+class ReceiversFile(Section):
+    """The content of notifications.yaml."""
+
+    receivers: Annotated[tuple[Receiver, ...], Field(strict=False)] = setting(
+        (), "Receivers", allowed=f"a list of at most {MAX_RECEIVERS} receivers", max_length=MAX_RECEIVERS
+    )
+
+    @model_validator(mode="after")
+    def _check_names(self) -> Self:
+        if len({each.name for each in self.receivers}) < len(self.receivers):
+            refuse([("receivers", "a list in which each name is unique")])
+        return self
+
+
+def parse(data: bytes, file: Path) -> tuple[Receiver, ...]:
+    """Parse the receivers file. Raises ConfigError, which quotes nothing from it: a URL may be in any field."""
+    try:
+        found = documents(data, yes_no=False)
+    except YamlError as error:
+        raise ConfigError([Problem(f"{file}:{error.line}", "", "", "", "not valid YAML")]) from None
+    if len(found) > 1:
+        raise ConfigError([Problem(f"{file}:{found[1].line}", "", "", "", "a second document; one is allowed")])
+    return validate(found[0].value if found else {}, file)
+
+
+def validate(content: object, file: Path) -> tuple[Receiver, ...]:
+    """Validate the decoded content of the receivers file. Raises ConfigError, as `parse` does."""
+    try:
+        return ReceiversFile.model_validate(content).receivers
+    except ValidationError as error:
+        raise ConfigError(_without_values(error, file)) from None
+
+
+def _without_values(error: ValidationError, file: Path) -> list[Problem]:
+    """Return the first problem, with the value and the name of an unknown field left out."""
+    first = error.errors()[0]
+    fields = Receiver.model_fields | ReceiversFile.model_fields
+    path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"] if _is_safe(part))
+    last = first["loc"][-1] if first["loc"] else ""
+    if broken := getattr(first.get("ctx", {}).get("error"), "broken", None):
+        path, allowed = f"{path}.{broken[0][0]}", broken[0][1]
+    elif first["type"] != "extra_forbidden" and isinstance(last, str) and last in fields:
+        allowed = dict(fields[last].json_schema_extra)["allowed"]  # type: ignore[arg-type]
+    else:
+        allowed = f"a mapping with only {', '.join(Receiver.model_fields if path else ReceiversFile.model_fields)}"
+    return [Problem(str(file), "", path.removeprefix("."), "value hidden", allowed)]
+
+
+def _is_safe(part: str | int) -> bool:
+    return isinstance(part, int) or part in Receiver.model_fields or part in ReceiversFile.model_fields
+
+
+def as_text(receivers: Sequence[Receiver]) -> str:
+    """Serialise the receivers file."""
+    entries = [each.model_dump(exclude_defaults=True) for each in receivers]
+    return _HEADER + yaml.safe_dump({"receivers": entries}, sort_keys=False, width=2 * MAX_URL)

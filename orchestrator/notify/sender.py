@@ -1,0 +1,131 @@
+"""The short-lived process that talks to receivers. Apprise takes 50 MB, so no daemon imports it.
+
+It reads a JSON list of jobs from standard input, runs them in parallel, and prints one JSON result per line.
+"""
+
+import logging
+import os
+import re
+import smtplib
+import ssl
+import sys
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any
+
+import certifi
+import msgspec
+import requests
+
+from orchestrator.notify.jobs import Job, Result, is_http
+
+HTTP_TIMEOUT_S = (10, 20)
+"""For connecting and for reading."""
+UNKNOWN_URL = "not a valid URL of a supported service"
+WEBHOOK = "JSON webhook"
+_errors: ContextVar[list[str]] = ContextVar("errors")
+
+
+def run(job: Job) -> Result:
+    """Run one job. Never raises."""
+    try:
+        if job.action == "ping":
+            return Result(job.receiver, _request("GET", job.url, None), "heartbeat")
+        return _send(job)
+    except Exception as error:  # noqa: BLE001 - one receiver must not fail the others
+        return Result(job.receiver, explain(error))
+
+
+def _send(job: Job) -> Result:
+    import apprise
+
+    asset = apprise.AppriseAsset(app_id="bgplb", app_desc="bgplb", app_url="", image_url_mask="", image_url_logo="")
+    service = apprise.Apprise.instantiate(job.url, asset=asset)
+    if service is None and not is_http(job.url):
+        return Result(job.receiver, UNKNOWN_URL)
+    name = WEBHOOK if service is None or service.service_name == "JSON" else str(service.service_name)
+    result = Result(job.receiver, "", name)
+    if job.action == "check":
+        return result
+    if service is None:
+        return replace(result, error=_request("POST", job.url, job.message))
+    title, body = job.message["title"], job.message["message"]
+    if name == WEBHOOK:
+        vars(service)["payload_extras"]["event"] = job.message["event"]
+    elif name != "E-Mail":
+        title, body = _without_mentions(title), _without_mentions(body)
+    errors: list[str] = []
+    _errors.set(errors)
+    if apprise.Apprise(service, asset=asset).notify(body, title, job.message["type"], apprise.NotifyFormat.TEXT):
+        return result
+    return replace(result, error=errors[0] if errors else "the service did not accept the message")
+
+
+def _without_mentions(text: str) -> str:
+    """Break mentions and Markdown links with a zero-width space. Some chats find them even in plain text."""
+    return re.sub(r"@|\](?=\()", "\\g<0>\u200b", text)
+
+
+def _request(method: str, url: str, document: dict[str, Any] | None) -> str:
+    """Make one HTTP request, and return the error or "". A redirect is an error: it would turn a POST into a GET."""
+    with requests.request(
+        method,
+        url,
+        json=document,
+        headers={"User-Agent": "bgplb"},
+        timeout=HTTP_TIMEOUT_S,
+        allow_redirects=False,
+        stream=True,
+    ) as response:
+        return "" if 200 <= response.status_code < 300 else f"HTTP status {response.status_code}"
+
+
+def explain(error: BaseException) -> str:
+    """Describe a failure by its root cause. The text of an exception is not used, because it may contain the URL."""
+    for _ in range(20):
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return f"the TLS certificate is not trusted (X.509 error {error.verify_code})"
+        if isinstance(error, ssl.SSLError):
+            return "the TLS handshake failed"
+        if isinstance(error, smtplib.SMTPResponseException):
+            return f"SMTP status {error.smtp_code}"
+        if isinstance(error, TimeoutError):
+            return "timed out"
+        if isinstance(error, OSError) and isinstance(error.errno, int):
+            return os.strerror(error.errno) if error.errno > 0 else "the host name does not resolve"
+        if (cause := error.__cause__ or error.__context__) is None:
+            break
+        error = cause
+    return type(error).__name__
+
+
+class _ErrorCollector(logging.Handler):
+    """Finds out why a plugin failed. Apprise returns only a truth value, but logs while it handles the exception."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if (error := sys.exception()) is not None:
+            _errors.get([]).append(explain(error))
+        elif status := re.search(r"\berror=(\d{3})\b", record.getMessage()):
+            _errors.get([]).append(f"HTTP status {status[1]}")
+
+
+def _choose_certificates() -> None:
+    """Use the same CAs for HTTPS and SMTP: the system's, or certifi's where it has none, as in the image."""
+    bundle = ssl.get_default_verify_paths().cafile or certifi.where()
+    os.environ["SSL_CERT_FILE"] = os.environ["REQUESTS_CA_BUNDLE"] = bundle
+
+
+def main() -> None:
+    """Run the jobs on standard input."""
+    _choose_certificates()
+    logging.getLogger("apprise").addHandler(_ErrorCollector(logging.WARNING))
+    jobs = msgspec.json.decode(sys.stdin.buffer.read(), type=list[Job])
+    with ThreadPoolExecutor(len(jobs)) as threads:
+        for done in as_completed([threads.submit(run, job) for job in jobs]):
+            sys.stdout.buffer.write(msgspec.json.encode(done.result()) + b"\n")
+            sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,90 @@
+"""`bgplb notify` and `bgplb page` without a running orchestrator: the files, and bad input."""
+
+import json
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from orchestrator.cli.environment import Environment, Exit
+from orchestrator.cli.main import app
+from orchestrator.config.problems import ConfigError
+from orchestrator.notify.receivers import parse
+from tests.notify.receivers import HttpReceiver
+
+URL = "https://hunter2.example.net/hunter2"
+
+
+@pytest.fixture
+def bgplb(tmp_path, monkeypatch):
+    monkeypatch.delenv("BGPLB_CONFIG", raising=False)
+    settings = {"name": "vps", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "run_dir": str(tmp_path)}
+    (tmp_path / "orchestrator.yaml").write_text(json.dumps(settings))
+
+    def run(*words, code=0):
+        done = CliRunner().invoke(app, words, obj=Environment(etc=tmp_path), catch_exceptions=False)
+        assert done.exit_code == code and "hunter2" not in done.output, done.output
+        return done.output
+
+    return run
+
+
+def test_add_list_test_and_remove(bgplb, tmp_path):
+    with HttpReceiver() as web:
+        url = f"ntfy://127.0.0.1:{web.port}/hunter2?mode=private"
+        assert "added receiver ntfy: ntfy" in bgplb("notify", "add", url)
+        assert "ntfy: delivered" in bgplb("notify", "test")
+        assert web.requests[0].json["title"] == "bgplb test: This receiver works."
+    bgplb("notify", "add", "--heartbeat", URL)
+    assert "already has this URL" in bgplb("notify", "add", "--heartbeat", URL)
+    bgplb("notify", "add", "--heartbeat", "--interval", "300", URL, code=Exit.REFUSED)
+    bgplb("notify", "add", "--heartbeat", "--name", "ntfy", f"{URL}/2", code=Exit.REFUSED)
+    bgplb("notify", "add", "--heartbeat", f"{URL}/2")
+    rows = [line.split()[:2] for line in bgplb("notify", "list").splitlines()[1:4]]
+    assert rows == [["ntfy", "ntfy://***"], ["heartbeat", "https://***"], ["heartbeat-2", "https://***"]]
+    assert "there are: ntfy, heartbeat" in bgplb("notify", "remove", f"{URL}/3", code=Exit.NOT_FOUND)
+    for name in ("ntfy", URL, "heartbeat-2"):
+        bgplb("notify", "remove", name)
+    assert not (tmp_path / "notifications.yaml").exists()
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("notify", "add", "hunter2"),
+        ("notify", "add", f"{URL}\nhunter2"),
+        ("notify", "add", "nosuch://hunter2"),
+        ("notify", "add", "--heartbeat", "ntfy://hunter2"),
+        ("notify", "add", "--heartbeat", "http://hunter2:port/"),
+        ("notify", "add", "--name", URL, URL),
+        ("page", "on", "--listen", "everywhere"),
+        ("page", "on", "--name", "no name"),
+    ],
+)
+def test_bad_input_changes_nothing(bgplb, tmp_path, words):
+    assert len(bgplb(*words, code=Exit.BAD_INPUT).splitlines()) == 1
+    assert [each.name for each in tmp_path.iterdir()] == ["orchestrator.yaml"]
+
+
+def test_a_host_without_an_orchestrator_is_told_where_to_go(bgplb, tmp_path):
+    (tmp_path / "orchestrator.yaml").unlink()
+    assert "notificationsSecret" in bgplb("notify", "add", URL, code=Exit.NOT_FOUND)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (URL, "a mapping with only receivers"),
+        (f"receivers: [{URL}]", "receivers[0]: value hidden: must be a mapping with only name, url, heartbeat_s"),
+        (f"receivers: [{{name: a, url: '{URL}', '{URL}': 1}}]", "a mapping with only name"),
+        (f"receivers: [{{name: '{URL}', url: '{URL}'}}]", "receivers[0].name"),
+        ("receivers: [{name: a, url: hunter2}]", "receivers[0].url"),
+        (f"receivers: [{{name: a, url: '{URL}', heartbeat_s: 1}}]", "10 to 86400 seconds"),
+        (f"receivers: [{{name: a, url: '{URL}'}}, {{name: a, url: '{URL}'}}]", "unique"),
+        ("receivers:\n- url: *hunter2", "file:2: not valid YAML"),
+    ],
+)
+def test_an_error_in_the_file_names_the_field_and_shows_no_value(text, expected):
+    with pytest.raises(ConfigError) as raised:
+        parse(text.encode(), Path("file"))
+    assert expected in str(raised.value) and "hunter2" not in str(raised.value)

@@ -1,0 +1,99 @@
+"""Real receivers on loopback: an HTTP server and an SMTP server, both with optional TLS."""
+
+import email
+import email.policy
+import json
+import socketserver
+import threading
+import time
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+
+@dataclass
+class Request:
+    at_s: float
+    method: str
+    path: str
+    body: bytes
+
+    @property
+    def json(self):
+        return json.loads(self.body)
+
+
+class Serving:
+    def start(self, tls):
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
+        self.port = self.server_address[1]
+        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+
+    def __exit__(self, *error):
+        self.shutdown()
+        self.server_close()
+
+
+class HttpReceiver(Serving, ThreadingHTTPServer):
+    """Answers with `status`. A request for /slow is not answered before `release` is set."""
+
+    def __init__(self, tls=None, address="127.0.0.1"):
+        super().__init__((address, 0), HttpHandler)
+        self.requests, self.status, self.release = [], 200, threading.Event()
+        self.start(tls)
+        self.url = f"{'https' if tls else 'http'}://{address}:{self.port}"
+
+    def server_bind(self):
+        socketserver.TCPServer.server_bind(self)  # without HTTPServer's reverse lookup
+
+    def server_close(self):
+        self.release.set()
+        super().server_close()
+
+    def at(self, path):
+        return [each for each in self.requests if each.path.startswith(path)]
+
+    def events(self, path="/"):
+        return [each.json["event"] for each in self.at(path) if each.method == "POST"]
+
+
+class HttpHandler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        status, answer = self.server.status, b"ok" if self.path.startswith("/slack") else b'{"ok": true}'
+        self.server.requests.append(Request(time.time(), self.command, self.path, body))
+        if self.path.startswith("/slow"):
+            self.server.release.wait(60)
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(answer)))
+        self.end_headers()
+        self.wfile.write(answer)
+
+    do_GET = do_POST
+
+    def log_message(self, *arguments):
+        pass
+
+
+class SmtpReceiver(Serving, socketserver.ThreadingTCPServer):
+    """Accepts any login and any mail."""
+
+    daemon_threads = True
+
+    def __init__(self, tls=None):
+        super().__init__(("127.0.0.1", 0), SmtpHandler)
+        self.mails = []
+        self.start(tls)
+
+
+class SmtpHandler(socketserver.StreamRequestHandler):
+    def handle(self):
+        self.wfile.write(b"220 test\r\n")
+        for line in self.rfile:
+            verb = line[:4].upper()
+            if verb == b"DATA":
+                self.wfile.write(b"354 go on\r\n")
+                data = b"".join(iter(lambda: self.rfile.readline() or b".\r\n", b".\r\n"))
+                self.server.mails.append(email.message_from_bytes(data, policy=email.policy.default))
+            answers = {b"EHLO": b"250-test\r\n250 AUTH PLAIN", b"AUTH": b"235 ok", b"QUIT": b"221 bye"}
+            self.wfile.write(answers.get(verb, b"250 ok") + b"\r\n")

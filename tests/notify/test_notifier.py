@@ -1,0 +1,284 @@
+"""What is sent and when, on a manual clock."""
+
+import asyncio
+import json
+from itertools import count
+
+import pytest
+from structlog.testing import capture_logs
+
+from orchestrator.notify import changes, state
+from orchestrator.notify.jobs import Result
+from orchestrator.notify.notifier import Notifier
+from tests.leader.model import KEYS, World
+
+SECRET = "hunter2"
+
+
+class Site:
+    """Orchestrators that share a store, a status and two receivers."""
+
+    def __init__(self, folder):
+        self.folder, self.world = folder, World()
+        self.clock, self.ids = self.world.clock, count()
+        self.leader, self.etcd_up, self.running = "orch-1", True, {}
+        self.sent, self.attempts, self.failing, self.hanging = [], [], set(), set()
+        self.show("OK")
+        self.configure("phone", "mail")
+        self.start("orch-1")
+
+    def configure(self, *names, **fields):
+        file = self.folder / "notifications.yaml"
+        entries = [{"name": name, "url": f"http://127.0.0.1/{SECRET}", **fields} for name in names]
+        file.write_text(json.dumps({"receivers": entries}))
+        file.chmod(0o600)
+
+    def show(self, word, owner="gw-a", dead=(), condition=None, pools=("web",)):
+        conditions = [{"type": condition}] if condition else []
+        pool = {"state": "ActiveHealthy", "owner": owner, "conditions": conditions, "last_move": {"cause": "bfd down"}}
+        gateway = {"drained": False, "leaving": False, "not_ready": [], "evidence": {}}
+        self.status = {
+            "verdict": {"word": word, "text": "summary", "reasons": [f"gateway {name} is dead" for name in dead]},
+            "pools": [{"name": name, **pool} for name in pools],
+            "gateways": [
+                {"name": name, "ready": name not in dead, "judgement": "dead" if name in dead else "healthy", **gateway}
+                for name in ("gw-a", "gw-b")
+            ],
+        }
+
+    def start(self, name):
+        site, key = self, KEYS.notifications
+
+        class View:
+            def leads(self):
+                return site.etcd_up and site.leader == name
+
+            def follows(self):
+                return site.etcd_up and site.leader not in (None, name)
+
+            def store_is_current(self):
+                return site.etcd_up
+
+            async def assessed(self):
+                if site.etcd_up:
+                    return site.status | {"store": {"age_ms": 0}}
+                return site.status | {"store": {"age_ms": 9000}, "verdict": {"word": "UNKNOWN", "text": "stale"}}
+
+        server = self.world.server
+        shared = state.SharedState(self.folder / f"{name}.json", server.client(), key, lambda: server.items.get(key))
+        self.running[name] = Notifier(
+            name,
+            self.folder / "notifications.yaml",
+            View(),
+            shared,
+            self.transport,
+            self.clock,
+            lambda: round(self.clock.now() * 1000),
+            lambda: str(next(self.ids)),
+        )
+
+    async def transport(self, jobs, timeout_s):
+        for job in sorted(jobs, key=lambda job: job.receiver in self.hanging):
+            self.attempts.append(job.receiver)
+            while job.receiver in self.hanging:
+                await asyncio.sleep(0.001)
+            if job.receiver not in self.failing:
+                self.sent.append(job)
+            yield Result(job.receiver, "HTTP status 500" if job.receiver in self.failing else "")
+
+    async def run(self, seconds, step_s=1):
+        for _ in range(0, seconds, step_s):
+            self.clock.seconds += step_s
+            for notifier in self.running.values():
+                await notifier.tick()
+                if notifier._batches:
+                    await asyncio.wait(notifier._batches, timeout=0.02 if self.hanging else None)
+
+    def events(self, receiver="phone"):
+        return [job.message["event"] for job in self.sent if job.receiver == receiver]
+
+    def verdicts(self, receiver="phone"):
+        return [event["verdict"] for event in self.events(receiver)]
+
+    def report(self, receiver):
+        return next(each for each in self.running["orch-1"].report()["receivers"] if each["name"] == receiver)
+
+
+@pytest.fixture
+async def site(tmp_path):
+    made = Site(tmp_path)
+    await made.run(3)
+    yield made
+    await made.world.server.close()
+
+
+async def test_a_failover_and_the_recovery_are_one_message_each(site):
+    site.show("OUTAGE", dead=["gw-a"])
+    await site.run(1)
+    site.show("DEGRADED", "gw-b", dead=["gw-a"])
+    await site.run(6)
+    (event,) = site.events()
+    assert (event["previous_verdict"], event["verdict"]) == ("OK", "DEGRADED")
+    assert event["moves"] == ({"previous_owner": "gw-a", "owner": "gw-b", "cause": "bfd down", "pools": ("web",)},)
+    await site.run(100)
+    site.show("DEGRADED", "gw-b")
+    await site.run(8)
+    site.show("OK", "gw-b")
+    await site.run(6)
+    assert site.verdicts() == site.verdicts("mail") == ["DEGRADED", "OK"]
+    assert site.sent[-1].message["title"] == "bgplb OK: gw-a is ready again"
+
+
+async def test_health_checks_that_fail_one_after_another_are_one_outage(site):
+    site.show("DEGRADED", "gw-b", condition="ServiceDegraded")
+    await site.run(10)
+    site.show("OUTAGE", "gw-b", condition="ServiceDown")
+    await site.run(60)
+    assert [job.message["title"] for job in site.sent] == ["bgplb OUTAGE: nobody serves web"] * 2
+
+
+async def test_a_second_pool_that_is_lost_is_reported(site):
+    for pools in (["web"], ["web", "mail"]):
+        site.show("OUTAGE", condition="ServiceDown", pools=pools)
+        await site.run(6)
+    assert [event["unserved_pools"] for event in site.events()] == [("web",), ("mail", "web")]
+
+
+async def test_new_and_deleted_pools_and_glitches_are_not_reported(site):
+    for word, pools in [("OK", ["web", "new"]), ("OUTAGE", ["web", "new"]), ("OK", ["new"])]:
+        site.show(word, pools=pools)
+        await site.run(2)
+    await site.run(60)
+    assert site.sent == []
+    site.show("OK", "gw-b", pools=["new"])
+    await site.run(6)
+    assert site.sent[0].message["title"] == "bgplb OK: new moved to gw-b"
+
+
+async def test_a_mass_move_is_one_short_message(site):
+    pools = [f"pool-{number}" for number in range(1000)]
+    site.show("OK", pools=pools)
+    await site.run(2)
+    site.show("DEGRADED", "gw-b", dead=["gw-a"], pools=pools)
+    await site.run(60)
+    (event,) = site.events()
+    assert len(event["moves"][0]["pools"]) == 1000
+    assert site.sent[0].message["title"] == "bgplb DEGRADED: 1000 pools moved to gw-b"
+    assert len(site.sent[0].message["message"]) < 400
+
+
+@pytest.mark.parametrize(("half_period_s", "most"), [(2, 1), (20, 7)])
+async def test_a_flap_is_reported_but_is_no_storm(site, half_period_s, most):
+    for _ in range(600 // half_period_s):
+        for word in ("OUTAGE", "OK"):
+            site.show(word)
+            await site.run(half_period_s, 2)
+    assert len(site.verdicts()) <= most and site.verdicts()[-1] == "OUTAGE"
+    await site.run(round(changes.MAX_HOLD_DOWN_S), 10)
+    assert site.verdicts()[-1] == "OK"
+    site.show("OUTAGE")
+    await site.run(6)
+    assert site.verdicts()[-1] == "OUTAGE", "worse news is never held down"
+
+
+async def test_nothing_is_repeated_or_lost_at_a_restart_or_a_change_of_the_leader(site):
+    site.failing.add("mail")
+    site.show("OUTAGE")
+    await site.run(6)
+    site.start("orch-1")
+    site.start("orch-2")
+    await site.run(60)
+    assert (site.verdicts(), site.verdicts("mail")) == (["OUTAGE"], [])
+    del site.running["orch-1"]
+    site.leader, site.failing = "orch-2", set()
+    await site.run(60)
+    assert site.events() == site.events("mail") and site.verdicts() == ["OUTAGE"]
+
+
+async def test_a_reboot_is_silent_unless_the_site_stays_down(site):
+    for down_s, expected in [(30, []), (60, ["OUTAGE", "OK"])]:
+        site.start("orch-1")
+        site.show("OUTAGE")
+        await site.run(down_s)
+        site.show("OK")
+        await site.run(10)
+        assert site.verdicts() == expected
+
+
+async def test_the_last_sender_reports_the_loss_of_etcd_and_the_next_leader_its_return(site):
+    site.start("orch-2")
+    await site.run(2)
+    site.etcd_up = False
+    await site.run(30)
+    site.start("orch-1")
+    await site.run(60)
+    (event,) = site.events()
+    assert event["verdict"] == "UNKNOWN" and "etcd does not answer" in event["reasons"][0]
+    site.etcd_up, site.leader = True, "orch-2"
+    await site.run(10)
+    assert [(each["verdict"], each["orchestrator"]) for each in site.events()[1:]] == [("OK", "orch-2")]
+
+
+async def test_a_hanging_receiver_delays_no_other_and_gets_its_messages_in_order(site):
+    site.hanging.add("mail")
+    for word in ("OUTAGE", "OK"):
+        site.show(word)
+        await site.run(6)
+    assert (site.verdicts(), site.attempts.count("mail")) == (["OUTAGE", "OK"], 1)
+    site.hanging.clear()
+    await site.run(3)
+    assert site.verdicts("mail") == ["OUTAGE", "OK"]
+
+
+async def test_retries_are_bounded_and_visible_and_no_url_is_stored_or_logged(site):
+    site.failing.add("mail")
+    site.show("OUTAGE")
+    with capture_logs() as logs:
+        await site.run(3600, 10)
+    assert site.attempts.count("mail") < 15
+    assert site.report("mail").items() >= {"queued": 1, "dropped": 0, "error": "HTTP status 500"}.items()
+    assert [(each["event"], each["log_level"]) for each in logs] == [
+        ("status changed", "error"),
+        ("notification delivered", "info"),
+        ("notification failed; retrying", "warning"),
+    ]
+    stored = site.world.server.items[KEYS.notifications].value, (site.folder / "orch-1.json").read_bytes()
+    assert SECRET not in repr([logs, stored, site.running["orch-1"].report(), site.sent])
+    await site.run(24 * 3600, 3600)
+    attempts = len(site.attempts)
+    await site.run(7200, 3600)
+    assert len(site.attempts) == attempts
+    assert site.report("mail").items() >= {"queued": 0, "dropped": 1}.items()
+
+
+async def test_a_heartbeat_stops_unless_the_status_is_ok(site):
+    site.configure("monitor", heartbeat_s=10)
+    site.start("orch-2")
+    await site.run(30)
+    assert [job.action for job in site.sent] == ["ping"] * 3
+    site.show("DEGRADED")
+    await site.run(30)
+    assert len(site.sent) == 3
+    site.show("OK")
+    await site.run(1)
+    assert len(site.sent) == 4
+
+
+async def test_a_rejected_file_leaves_the_last_receivers_in_force(site):
+    site.configure("phone", **{f"http://{SECRET}": 1})
+    site.show("OUTAGE")
+    await site.run(6)
+    assert site.verdicts("mail") == ["OUTAGE"]
+    problem = site.running["orch-1"].report()["problem"]
+    assert "receivers[0]" in problem and SECRET not in problem
+
+
+async def test_a_site_without_receivers_logs_changes_and_stores_nothing(tmp_path):
+    site = Site(tmp_path)
+    (tmp_path / "notifications.yaml").unlink()
+    await site.run(2)
+    site.show("DEGRADED", dead=["gw-b"])
+    with capture_logs() as logs:
+        await site.run(20)
+    assert [(each["log_level"], each["reasons"]) for each in logs] == [("warning", ("gateway gw-b is dead",))]
+    assert KEYS.notifications not in site.world.server.items and not list(tmp_path.iterdir())

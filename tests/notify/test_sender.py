@@ -1,0 +1,145 @@
+"""The sender process, against receivers on loopback."""
+
+import socket
+import ssl
+from dataclasses import replace
+
+import psutil
+import pytest
+import trustme
+
+from orchestrator.notify import sender
+from orchestrator.notify.events import Event, Move, message
+from orchestrator.notify.jobs import Job
+from orchestrator.wiring.sender_process import run_jobs
+from tests.contract.store.cluster import free_ports
+from tests.notify.receivers import HttpReceiver, SmtpReceiver
+
+MARKUP = "<b>x</b> <!channel> @everyone [a](http://example.net) *y*\r\nBcc: other@example.net"
+MOVE = Move("gw-a", "gw-b", "bfd down", ("web",))
+EVENT = Event(
+    "id-1", "change", "2030-01-02T03:04:05.678Z", "vps", "DEGRADED", "OK", "1 of 1", ("gw-a is dead",), (MOVE,)
+)
+HOSTILE = message(replace(EVENT, reasons=(MARKUP,), moves=()))
+
+
+async def errors(urls, content=None, timeout_s=60):
+    jobs = [Job("send", name, url, content or message(EVENT)) for name, url in urls.items()]
+    return {result.receiver: result.error async for result in run_jobs(jobs, timeout_s)}
+
+
+def mail_url(server, scheme="mailto", more=""):
+    return f"{scheme}://user:hunter2@example.net:{server.port}?smtp=127.0.0.1&to=me@example.net{more}"
+
+
+async def test_webhooks_ntfy_and_mail_get_the_message(web):
+    with SmtpReceiver() as smtp:
+        urls = {
+            "plain": f"{web.url}/plain?token=a%2Fb",
+            "json": f"json://127.0.0.1:{web.port}/json",
+            "ntfy": f"ntfy://127.0.0.1:{web.port}/topic?mode=private",
+            "mail": mail_url(smtp),
+        }
+        assert await errors(urls) == dict.fromkeys(urls, "")
+    (plain,), (wrapped,), (mail,) = web.at("/plain?token=a%2Fb"), web.at("/json"), smtp.mails
+    assert plain.json["event"]["moves"] == [
+        {"previous_owner": "gw-a", "owner": "gw-b", "cause": "bfd down", "pools": ["web"]}
+    ]
+    assert plain.json.items() <= wrapped.json.items()
+    (ntfy,) = (each.json for each in web.requests if each not in (plain, wrapped))
+    assert (ntfy["topic"], ntfy["title"]) == ("topic", "bgplb DEGRADED: web moved to gw-b")
+    assert mail["Subject"] == ntfy["title"]
+    for text in (ntfy["message"], mail.get_content()):
+        assert "web moved from gw-a to gw-b: bfd down" in text
+
+
+async def test_markup_and_headers_stay_text_in_mail():
+    with SmtpReceiver() as smtp:
+        assert await errors({"mail": mail_url(smtp)}, HOSTILE) == {"mail": ""}
+    (mail,) = smtp.mails
+    assert mail["Bcc"] is None and mail.get_content_type() == "text/plain"
+    assert "<b>x</b> <!channel> @everyone" in mail.get_content()
+
+
+@pytest.fixture
+def chats(web, monkeypatch):
+    """Points the chat plugins at the loopback receiver, and refuses any other host."""
+    from apprise.plugins import discord, slack, telegram
+
+    resolve = socket.getaddrinfo
+
+    def loopback_only(host, *arguments, **options):
+        assert host == "127.0.0.1"
+        return resolve(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", loopback_only)
+    monkeypatch.setattr(slack.NotifySlack, "webhook_url", f"{web.url}/slack")
+    monkeypatch.setattr(telegram.NotifyTelegram, "notify_url", f"{web.url}/bot")
+    monkeypatch.setattr(discord.NotifyDiscord, "notify_url", f"{web.url}/discord")
+
+    def send(url):
+        assert sender.run(Job("send", "chat", url, HOSTILE)).error == ""
+        return web.requests[-1].json
+
+    return send
+
+
+def test_markup_and_mentions_stay_text_in_chats(chats):
+    slack = chats(f"slack://T{'A' * 8}/B{'B' * 8}/{'C' * 24}")
+    assert slack["mrkdwn"] is False
+    for text in (slack["attachments"][0]["title"], slack["attachments"][0]["text"]):
+        assert "&lt;!channel&gt;" in text and "<" not in text and "@everyone" not in text
+    telegram = chats("tgram://123456789:abcdefg_hijklmnop/12345")
+    assert telegram["parse_mode"] == "HTML"
+    assert "&lt;b&gt;x&lt;/b&gt;" in telegram["text"] and "<b>x" not in telegram["text"]
+    discord = chats(f"discord://{'1' * 24}/{'a' * 64}")
+    assert "allow_mentions" not in discord
+    assert "@everyone" not in discord["content"] and "](" not in discord["content"]
+
+
+async def test_errors_name_the_cause_and_no_part_of_the_url(web):
+    web.status, (closed,) = 403, free_ports(1)
+    urls = {
+        "plain": f"{web.url}/hunter2",
+        "ntfy": f"ntfy://127.0.0.1:{web.port}/hunter2?mode=private",
+        "closed": f"http://127.0.0.1:{closed}/hunter2",
+        "json": f"json://127.0.0.1:{closed}/hunter2",
+        "mail": f"mailto://user:hunter2@example.net:{closed}?smtp=127.0.0.1",
+        "unknown": "hunter2://hunter2",
+    }
+    assert await errors(urls) == {
+        **dict.fromkeys(("plain", "ntfy"), "HTTP status 403"),
+        **dict.fromkeys(("closed", "json", "mail"), "Connection refused"),
+        "unknown": sender.UNKNOWN_URL,
+    }
+
+
+async def test_certificates_are_verified_against_the_trust_store(web, tmp_path, monkeypatch):
+    authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    with HttpReceiver(tls) as https, SmtpReceiver(tls) as smtp:
+        urls = {
+            "plain": https.url,
+            "json": f"jsons://127.0.0.1:{https.port}/",
+            "mail": mail_url(smtp, "mailtos", "&mode=ssl"),
+        }
+        assert all("certificate is not trusted" in error for error in (await errors(urls)).values())
+        assert not https.requests and not smtp.mails
+        authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+        assert await errors(urls) == dict.fromkeys(urls, "")
+
+
+async def test_a_slow_receiver_delays_no_other_and_the_process_shows_no_url(web):
+    before = set(psutil.Process().children())
+    jobs = [Job("send", name, f"{web.url}/{name}/hunter2", message(EVENT)) for name in ("slow", "fast")]
+    results = run_jobs(jobs, 60)
+    assert (await anext(results)).receiver == "fast"
+    (child,) = set(psutil.Process().children()) - before
+    assert "hunter2" not in repr([child.cmdline(), child.environ()])
+    await results.aclose()
+    assert not child.is_running()
+
+
+async def test_a_receiver_that_never_answers_times_out(web):
+    assert await errors({"slow": f"{web.url}/slow"}, timeout_s=1) == {"slow": "no answer within 1 s"}

@@ -1,0 +1,129 @@
+"""`bgplb notify` and `bgplb page` with an orchestrator process, a real etcd and a receiver on loopback."""
+
+import asyncio
+import json
+import socket
+import stat
+import subprocess
+from http.client import HTTPConnection
+
+import pytest
+from bgplb_lab.control import wait_for
+from typer.testing import CliRunner
+
+from orchestrator.cli.environment import Environment, Exit
+from orchestrator.cli.main import app
+from orchestrator.config.files import load
+from orchestrator.config.orchestrator import OrchestratorConfig
+from orchestrator.doctor.notifications import check_notifications
+from tests.contract.store.cluster import free_ports, running
+from tests.notify.receivers import HttpReceiver
+from tests.wiring.box import BGPLB, Daemon
+
+SECRET = "hunter2"
+
+
+class Server:
+    def __init__(self, folder, etcd, web):
+        self.folder, self.etcd, self.web, self.daemon, self.printed = folder, etcd, web, None, ""
+        self.port, self.other_port = free_ports(2)
+        self.config = folder / "orchestrator.yaml"
+        folders = {"state_dir": str(folder / "state"), "run_dir": str(folder / "run")}
+        settings = {"name": "vps", "etcd": {"endpoints": etcd.endpoints}, "http": {"listen": f"127.0.0.1:{self.port}"}}
+        self.config.write_text(json.dumps(settings | folders))
+
+    def start(self):
+        with (self.folder / "log").open("ab") as log:
+            process = subprocess.Popen([*BGPLB, "orchestrator", "--config", self.config], stderr=log)
+        self.daemon = Daemon(process, self.folder / "log")
+        wait((self.folder / "run/vps.sock").exists, "the admin socket")
+
+    def bgplb(self, *words, code=0, stdin=None):
+        environment = Environment(etc=self.folder, run=self.folder / "run")
+        done = CliRunner().invoke(app, words, input=stdin, obj=environment, catch_exceptions=False)
+        assert done.exit_code == code and SECRET not in done.output, done.output
+        return done.output
+
+    def receivers(self):
+        return {each["name"]: each for each in json.loads(self.bgplb("notify", "list", "-o", "json"))["receivers"]}
+
+
+def wait(condition, what):
+    wait_for(what, lambda: condition() or None, 90, 0.2)
+
+
+def get(port, path="/", host="localhost"):
+    connection = HTTPConnection("127.0.0.1", port, timeout=10)
+    connection.request("GET", path, headers={"Host": host})
+    with connection.getresponse() as response:
+        return response.status, response.read().decode()
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    monkeypatch.delenv("BGPLB_CONFIG", raising=False)
+    with running(1) as etcd, HttpReceiver() as web:
+        made = Server(tmp_path, etcd, web)
+        try:
+            made.start()
+            yield made
+        finally:
+            made.daemon.process.kill()
+            made.daemon.end()
+
+
+@pytest.mark.timeout(240)
+def test_receivers_hear_once_of_the_loss_of_etcd_and_of_its_return(server):
+    web, dead = server.web, f"http://127.0.0.1:{server.other_port}/{SECRET}"
+    assert "JSON webhook" in server.bgplb("notify", "add", "-", stdin=f"{web.url}/hook/{SECRET}\n")
+    server.bgplb("notify", "add", "--heartbeat", f"{web.url}/ping/{SECRET}")
+    server.bgplb("notify", "add", "--name", "dead", dead)
+    assert stat.S_IMODE((server.folder / "notifications.yaml").stat().st_mode) == 0o600
+    assert server.bgplb("notify", "test", "webhook") == "webhook: delivered\n"
+    assert "FAILED: Connection refused" in server.bgplb("notify", "test", "dead", code=Exit.CHECK_FAILED)
+    wait(lambda: web.at("/ping"), "a heartbeat")
+
+    server.etcd.kill(0)
+    wait(lambda: server.receivers()["dead"]["error"] and len(web.events()) == 2, "the message")
+    (finding,) = asyncio.run(check_notifications(load(server.config, OrchestratorConfig)))
+    assert finding.text == "receiver dead: Connection refused (1 queued, 0 dropped)"
+    assert server.daemon.terminate()[0] == 0
+    server.start()
+    server.etcd.start(0)
+    wait(lambda: len(web.events()) >= 3, "the recovery")
+    assert [(each["kind"], each["verdict"]) for each in web.events()] == [
+        ("test", ""),
+        ("change", "UNKNOWN"),
+        ("change", "OK"),
+    ]
+    assert "etcd does not answer" in web.events()[1]["reasons"][0]
+    assert server.receivers()["dead"]["queued"] == 2
+    assert [each["level"] for each in server.daemon.events("status changed")] == ["warning", "info"]
+    stored = subprocess.check_output(["etcdctl", "--endpoints", server.etcd.endpoints[0], "get", "--prefix", "/"])
+    assert web.events()[2]["id"] in stored.decode()
+    assert SECRET not in stored.decode() + server.daemon.log.read_text()
+
+    server.bgplb("notify", "remove", dead)
+    assert list(server.receivers()) == ["webhook", "heartbeat"]
+
+
+def test_one_command_turns_the_page_on_and_it_stays_on(server):
+    wait(lambda: server.daemon.events("started"), "the HTTP server")
+    status, text = get(server.port)
+    assert status == 404 and "bgplb page on" in text
+    assert f"http://127.0.0.1:{server.port}/" in server.bgplb("page", "on")
+    assert get(server.port)[0] == 200
+
+    listen = f"127.0.0.1:{server.other_port}"
+    with socket.create_server(("127.0.0.1", server.other_port)):
+        assert "nothing was changed" in server.bgplb("page", "on", "--listen", listen, code=Exit.REFUSED)
+    assert get(server.port)[0] == 200
+    server.bgplb("page", "on", "--listen", listen, "--name", "status.example.net")
+    server.daemon.terminate()
+    server.start()
+    assert [get(server.other_port, host=host)[0] for host in ("status.example.net", "other.example.net")] == [200, 421]
+
+    server.bgplb("page", "off")
+    assert get(server.port, "/status.json")[0] == 404
+    with pytest.raises(ConnectionRefusedError):
+        get(server.other_port)
