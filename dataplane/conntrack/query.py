@@ -4,14 +4,15 @@ import os
 import socket
 import struct
 from collections.abc import Iterable, Iterator
+from ipaddress import ip_address
 from pathlib import Path
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.wire import Connection
 from dataplane.host.namespace import entered
 
-SOURCE_NAT = 0x10
-"""IPS_SRC_NAT"""
+SOURCE_NAT, DESTINATION_NAT = 0x10, 0x20
+"""IPS_SRC_NAT and IPS_DST_NAT"""
 _NETLINK_NETFILTER, _CTA_STATUS, _CTA_STATUS_MASK = 12, 3, 26
 _DATAGRAM_BYTES, _TIMEOUT_S = 1 << 16, 5.0
 
@@ -30,6 +31,18 @@ def entries(status: int, mask: int, namespace: str | None = None) -> Iterator[Co
                     raise OSError(found, os.strerror(found))
                 if found is not None and found.status & mask == status:  # older kernels ignore the filter
                     yield found
+
+
+def destination(protocol: int, source: tuple[str, int], target: tuple[str, int]) -> tuple[str, int]:
+    """Return the (address, port) that a flow has as its destination after NAT; `target` if it has no entry."""
+    ends = [part for address, port in (source, target) for part in (ip_address(address).packed, port.to_bytes(2))]
+    flow = Connection(protocol, ends[0], ends[1], ends[2], ends[3], b"", b"", b"", b"", 0, 0, 0)
+    with _open(None) as link:
+        link.send(wire.reading(flow))
+        for _, _, found in wire.parse(link.recv(_DATAGRAM_BYTES)):
+            if isinstance(found, Connection):
+                return str(ip_address(found.answering)), int.from_bytes(found.answering_port)
+    return target
 
 
 def delete(doomed: Iterable[Connection], namespace: str | None = None) -> None:

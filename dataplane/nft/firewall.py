@@ -5,9 +5,9 @@ are followed, so a class counts as blocked only if no rule could accept any pack
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 
 from dataplane.nft.listing import Chain, FilterRule, Match, base_chains, port_redirects
 from fsm.overlap import Span, meet, span
@@ -83,6 +83,19 @@ class Firewall:
     def __init__(self, listing: str = "") -> None:
         self.chains = base_chains(listing)
         self._untracked = bool(re.search(r'notrack|NOTRACK|target "?CT', listing))
+        self._listing = listing
+
+    @cached_property
+    def _redirects(self) -> list[tuple[str, FilterRule]]:
+        return list(port_redirects(self._listing))
+
+    def redirects(self, packets: Packets, ports: range) -> Iterator[tuple[int, str, FilterRule]]:
+        """Yield (port, description, rule) for the NAT rules that may redirect `packets` to one of `ports`."""
+        for where, rule in self._redirects:
+            starts = (value.split("-")[0] for m in rule.matches if m.key.endswith("dport") for value in m.values)
+            for port in (max(int(start), ports[0]) for start in starts if start.isdigit() and int(start) <= ports[-1]):
+                if _Walk(replace(packets, dport=port), untracked=False).applies(rule) is not False:
+                    yield port, where, rule
 
     def distinct_ports(self, first: int, last: int) -> list[int]:
         """Split `first`..`last` into port ranges that the rules treat alike, and return the first port of each."""
@@ -205,13 +218,8 @@ class _Walk:
 def redirected_port(listing: str, addresses: Iterable[str], protocol: str, ports: range) -> tuple[int, str] | None:
     """Return one of `ports` that a foreign NAT rule redirects on one of the local `addresses`, and that rule."""
     destinations = [each for each in map(span, addresses) if not _within(each, (*_NO_CLIENTS, span("::1")))]
-    for where, rule in port_redirects(listing):
-        starts = (value.split("-")[0] for m in rule.matches if m.key.endswith("dport") for value in m.values)
-        for port in (max(int(start), ports[0]) for start in starts if start.isdigit() and int(start) <= ports[-1]):
-            classes = (Packets(to[0], protocol, daddr=to, dport=port, not_via="bgplb-") for to in destinations)
-            if any(_Walk(packets, untracked=False).applies(rule) is not False for packets in classes):
-                return port, where
-    return None
+    firewall, classes = Firewall(listing), (Packets(to[0], protocol, daddr=to, not_via="bgplb-") for to in destinations)
+    return next((found[:2] for packets in classes for found in firewall.redirects(packets, ports)), None)
 
 
 def is_private(addresses: Span) -> bool:

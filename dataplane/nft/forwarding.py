@@ -1,12 +1,14 @@
 """Builds the nftables port forwarding rules: to pool addresses on an edge, and to services on a gateway. No I/O."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from fsm.records.forwarding import Forward, PortMapping, PortRule
 
 _BEFORE_DSTNAT = -101
 """Only a connection's first DNAT counts, and that of another program must not divert an exposed port unnoticed."""
+_AFTER_DSTNAT = 100
+"""After the DNAT of container engines, kube-proxy and firewalls."""
 _SRCNAT = 100
 """After the source NAT to a pool's session address, which therefore takes precedence."""
 _LOOPBACK = {4: "127.0.0.0/8", 6: "::1/128"}
@@ -31,30 +33,62 @@ def mapping_rules(mappings: Sequence[PortMapping], interface_prefix: str) -> str
     )
 
 
-def forward_rules(forwards: Sequence[Forward]) -> str | None:
+def forward_rules(forwards: Sequence[Forward], local: Collection[Forward] = ()) -> str | None:
     """Render a gateway's rules that DNAT ports of pool addresses to services, and masquerade where configured.
 
     A service on the gateway itself always sees the client's address, because local delivery skips postrouting.
+
+    The forwards in `local` go to an address of the gateway, where a container's port may be published by DNAT. A
+    connection gets only one DNAT, so the first packet is merely rewritten, to look like one from the LAN. If another
+    program's rule then translates it, conntrack joins the pool address directly to the container. Otherwise a last
+    chain adds our DNAT.
     """
     if not forwards:
         return None
     masqueraded: list[list[Json]] = [
-        [
-            is_({"ct": {"key": f"{_family(each)} daddr", "dir": "original"}}, each.address),
-            is_(_destination(each), each.to),
-            is_(_port(each), _span(each.to_port, each.translated(each.end_port))),
-            {"masquerade": None},
-        ]
-        for each in forwards
-        if each.masquerade
+        [*_after_translation(each), {"masquerade": None}] for each in forwards if each.masquerade
     ]
+    first = [rule for each in forwards for rule in _arriving(each, local=each in local)]
+    last = [[*_after_translation(each), *_dnat_as_rewritten(each)] for each in forwards if each in local]
     return ruleset_of(
-        [chain("forwards", "nat", "prerouting", _BEFORE_DSTNAT), chain("forwards_out", "nat", "postrouting", _SRCNAT)],
         [
-            *rules("forwards", ([*_matches(each), _dnat(each)] for each in forwards)),
-            *rules("forwards_out", masqueraded),
+            chain("forwards", "nat", "prerouting", _BEFORE_DSTNAT),
+            *([chain("forwards_local", "nat", "prerouting", _AFTER_DSTNAT)] if last else []),
+            chain("forwards_out", "nat", "postrouting", _SRCNAT),
         ],
+        [*rules("forwards", first), *rules("forwards_local", last), *rules("forwards_out", masqueraded)],
     )
+
+
+def _after_translation(rule: Forward) -> list[Json]:
+    return [
+        is_({"ct": {"key": f"{_family(rule)} daddr", "dir": "original"}}, rule.address),
+        is_(_destination(rule), rule.to),
+        is_(_port(rule), _span(rule.to_port, rule.translated(rule.end_port))),
+    ]
+
+
+def _arriving(rule: Forward, *, local: bool) -> Iterator[list[Json]]:
+    if not local:
+        yield [*_matches(rule), _dnat(rule)]
+        return
+    changes = [_assign(_destination(rule), rule.to)]
+    if rule.to_port != rule.port:
+        changes.append(_assign(_port(rule), _translated_port(rule)))
+        if (rule.protocol, rule.version) == ("udp", 4):  # nft would adjust a checksum of 0, which means "none"
+            checksum = {"payload": {"protocol": "udp", "field": "checksum"}}
+            yield [*_matches(rule), is_(checksum, 0), *changes, _assign(checksum, 0), {"accept": None}]
+    yield [*_matches(rule), *changes, {"accept": None}]
+
+
+def _dnat_as_rewritten(rule: Forward) -> list[Json]:
+    """Restore the address first: writing an IPv6 address leaves a wrong receive checksum until it is undone."""
+    target = {"family": _family(rule), "addr": rule.to, "port": _port(rule)}
+    return [_assign(_destination(rule), rule.address), {"dnat": target}]
+
+
+def _assign(key: Json, value: object) -> Json:
+    return {"mangle": {"key": key, "value": value}}
 
 
 def _matches(rule: PortRule) -> list[Json]:
@@ -68,10 +102,14 @@ def _matches(rule: PortRule) -> list[Json]:
 def _dnat(rule: PortRule) -> Json:
     target: Json = {"family": _family(rule), "addr": rule.to}
     if rule.translated(rule.port) != rule.port:
-        # Given a range, the kernel would pick any port of it.
-        pairs = [[port, rule.translated(port)] for port in rule.ports]
-        target["port"] = pairs[0][1] if len(pairs) == 1 else {"map": {"key": _port(rule), "data": {"set": pairs}}}
+        target["port"] = _translated_port(rule)
     return {"dnat": target}
+
+
+def _translated_port(rule: PortRule) -> Json | int:
+    # Given a range, the kernel would pick any port of it.
+    pairs = [[port, rule.translated(port)] for port in rule.ports]
+    return pairs[0][1] if len(pairs) == 1 else {"map": {"key": _port(rule), "data": {"set": pairs}}}
 
 
 def _family(rule: PortRule) -> str:

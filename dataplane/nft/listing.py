@@ -28,6 +28,9 @@ _KEYS = re.compile(
 STRICT_RPF = re.compile(r"fib saddr (\. mark )?\. iif oif (missing|0) ")
 """The match of a strict reverse path filter."""
 _REDIRECT = re.compile(r'(.* )(?:(?<!status )dnat|redirect|xt target "?(?:DNAT|REDIRECT))\b[^#]*')
+_NO_DNAT_EXTENSION = re.compile(r"^XT target (DNAT|REDIRECT) not found", re.MULTILINE)
+"""nft's warning if it cannot translate the target, as 1.0.6 cannot for ip6tables. The rule then has no statement."""
+_NO_STATEMENT = re.compile(r"(.* dport [\d-]+ ) *(?=# handle|$)")
 _OPERATORS = frozenset({".", "&", "|", "^", "/", "<", ">", "<=", ">=", "<<", ">>", "!", "set", "map"})
 _HEADERS = {name: name for name in ("tcp", "udp", "icmp", "sctp", "esp", "ah")} | {"icmpv6": "ipv6-icmp"}
 _VERDICTS = {name: name for name in ("accept", "drop", "return", "jump", "goto")} | {"reject": "drop", "REJECT": "drop"}
@@ -111,6 +114,7 @@ def port_redirects(listing: str) -> Iterator[tuple[str, FilterRule]]:
     Rules directly on the output hook are skipped. The conditions of jumps to a rule's chain are not considered.
     """
     family = table = chain = ""
+    untranslated = bool(_NO_DNAT_EXTENSION.search(listing))
     for line in listing.splitlines():
         if line.startswith("table "):
             family, table = line.split()[1:3]
@@ -118,7 +122,11 @@ def port_redirects(listing: str) -> Iterator[tuple[str, FilterRule]]:
             chain = line.split()[1]
         elif line.startswith("\t\ttype nat hook output "):
             chain = ""
-        elif chain and table not in OWN_TABLES and (found := _REDIRECT.match(_NO_EFFECT.sub("", line))):
+        elif chain and table not in OWN_TABLES:
+            text = _NO_EFFECT.sub("", line)
+            found = _REDIRECT.match(text) or (_NO_STATEMENT.match(text) if untranslated and table == "nat" else None)
+            if not found:
+                continue
             version = {"ip": "meta nfproto ipv4", "ip6": "meta nfproto ipv6"}.get(family, "")
             for rule in _rules(f"{version} {found[1].replace('fib daddr type local', '')} accept"):
                 if any(match.key.endswith("dport") for match in rule.matches):

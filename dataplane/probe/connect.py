@@ -58,17 +58,18 @@ def half_open_socket(address: str, namespace: str | None = None) -> socket.socke
 
 async def handshake(
     address: str, port: int, timeout_s: float, *, source: str | None = None, namespace: str | None = None
-) -> None:
+) -> tuple[str, int]:
     """Wait for the SYN-ACK of a TCP port, and reset the connection before the server's program can accept it.
 
-    `address` is an IP address. Raises OSError, such as ConnectionRefusedError or TimeoutError, and KernelRefused if
-    `namespace` cannot be entered.
+    `address` is an IP address. Returns the source address and port. Raises OSError, such as ConnectionRefusedError or
+    TimeoutError, and KernelRefused if `namespace` cannot be entered.
     """
     with half_open_socket(address, namespace) as sock:
         if source is not None:
             sock.bind((source, 0))
         async with asyncio.timeout(timeout_s):
             await asyncio.get_running_loop().sock_connect(sock, (address, port))
+        return sock.getsockname()[0], sock.getsockname()[1]
 
 
 class ConnectProbe:

@@ -4,25 +4,39 @@ import asyncio
 import os
 import socket
 from contextlib import closing, suppress
+from ipaddress import ip_address
 
+from dataplane.conntrack import query, wire
 from dataplane.errors import KernelRefused
+from dataplane.host.accept_queue import AcceptQueue
 from dataplane.host.namespace import entered
 from dataplane.host.readable import Readable
 from dataplane.probe.connect import handshake
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.service import path_error
-from fsm.records.forwarding import EVERY_PORT, HOST, Forward, socket_text
+from fsm.records.forwarding import EVERY_PORT, HOST, NO_CHECK, Forward, socket_text
 
 PORTS_PER_ATTEMPT = 32
 _ICMP_WAIT_SHARE = 1 / 3
 """The part of the timeout for which a UDP port that need not reply may still be rejected."""
+_MAX_FORMER_BACKENDS = 8
+
+_Endpoint = tuple[str, int]
 
 
 class ForwardProbe:
-    """Checks the service behind one port forwarding rule. `slots` limits the number of open sockets."""
+    """Checks the service behind one port forwarding rule. `slots` limits the number of open sockets.
 
-    def __init__(self, forward: Forward, namespace: str | None, slots: asyncio.Semaphore) -> None:
-        self._forward, self._namespace, self._slots = forward, namespace, slots
+    `local` says that the target is an address of this host, whose sockets and conntrack entries then tell more.
+    """
+
+    def __init__(
+        self, forward: Forward, namespace: str | None, slots: asyncio.Semaphore, *, local: bool = False
+    ) -> None:
+        self._forward, self._namespace, self._slots, self._local = forward, namespace, slots, local
+        self._queues: dict[int, AcceptQueue] = {}
+        self._backends: dict[int, _Endpoint] = {}
+        """By UDP port, where the last datagram went after NAT."""
         self._ports = forward.ports if forward.check == EVERY_PORT else forward.ports[:1]
         self._failed: int | None = None
         self._next = 0
@@ -37,6 +51,10 @@ class ForwardProbe:
         """
         if not self._forward.to:
             return f"the gateway has no IPv{self._forward.version} default route, so its services cannot reply"
+        if self._forward.check == NO_CHECK:
+            return ""
+        if self._forward.check == HOST and self._forward.protocol == "udp" and await self._host_answers(timeout_s):
+            return ""  # a datagram would reach the service's program
         if self._failed is not None and (error := await self._try(range(self._failed, self._failed + 1), timeout_s)):
             return error
         while not (error := await self._try(self._ports[self._next : self._next + PORTS_PER_ATTEMPT], timeout_s)):
@@ -50,10 +68,9 @@ class ForwardProbe:
     async def _try(self, ports: range, timeout_s: float) -> str:
         forward = self._forward
         results = await asyncio.gather(*(self._port(port, timeout_s) for port in ports))
-        if all(result is None for result in results):
-            async with self._slots:
-                if not await _is_alive(forward.to, forward.to_port, timeout_s):
-                    results[0] = "no reply, and the host answers neither ping nor TCP"
+        silent = all(result is None for result in results)
+        if silent and (forward.check == HOST or not await self._host_answers(timeout_s)):  # HOST has tried already
+            results[0] = "no reply, and the host answers neither ping nor TCP"
         for port, error in zip(ports, results, strict=True):
             if error:
                 self._failed, self._next, self._complete = port, 0, False
@@ -61,6 +78,10 @@ class ForwardProbe:
                 return f"{socket_text(forward.to, target, target)}/{forward.protocol}: {error}"
         self._failed = None
         return ""
+
+    async def _host_answers(self, timeout_s: float) -> bool:
+        async with self._slots:
+            return await _is_alive(self._forward.to, self._forward.to_port, timeout_s)
 
     async def _port(self, port: int, timeout_s: float) -> str | None:
         """Check one forwarded port, and return the reason for a failure, or "" if it passes.
@@ -70,11 +91,11 @@ class ForwardProbe:
         forward, tcp = self._forward, self._forward.protocol == "tcp"
         must_reply = tcp or bool(forward.udp_request)
         try:
+            if not tcp:
+                await self._datagram(port, timeout_s if must_reply else timeout_s * _ICMP_WAIT_SHARE)
+                return ""
             async with self._slots:
-                if tcp:
-                    await handshake(forward.address, port, timeout_s, namespace=self._namespace)
-                else:
-                    await self._datagram(port, timeout_s if must_reply else timeout_s * _ICMP_WAIT_SHARE)
+                source = await handshake(forward.address, port, timeout_s, namespace=self._namespace)
         except TimeoutError:
             return "no reply" if must_reply else None
         except ConnectionRefusedError:
@@ -83,20 +104,75 @@ class ForwardProbe:
             return os.strerror(error.errno or 0).lower()
         except KernelRefused as error:
             return str(error)
-        return ""
+        stalled = self._local and forward.check != HOST and await self._is_stalled(source, port)
+        return "clients are waiting, but the program accepts no connection" if stalled else ""
+
+    async def _is_stalled(self, source: _Endpoint, port: int) -> bool:
+        """Return whether the handshake from `source` was answered by a local socket whose program accepts nothing.
+
+        Podman reserves a published port with such a socket, which does no harm while its DNAT rule exists.
+        """
+        target = self._forward.to, self._forward.translated(port)
+        if not await self._queues.setdefault(port, AcceptQueue(*target)).stalled():
+            return False
+        return self._backend(wire.TCP, source, port) == target
+
+    def _backend(self, protocol: int, source: _Endpoint, port: int) -> _Endpoint:
+        """Return where a check from `source` went after NAT, or the forward's target if that is unknown."""
+        asked = self._forward.address, port
+        with suppress(OSError):
+            if (found := query.destination(protocol, source, asked)) != asked:
+                return found
+        return self._forward.to, self._forward.translated(port)
 
     async def _datagram(self, port: int, timeout_s: float) -> None:
         """Send a datagram and wait for any reply. Raises OSError for an ICMP error or a timeout."""
-        forward, readable = self._forward, asyncio.Event()
-        with entered(self._namespace):
-            sock = socket.socket(socket.AF_INET if forward.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
-        with sock, closing(Readable(sock.fileno(), readable.set)):
-            sock.setblocking(False)
-            sock.connect((forward.address, port))
-            sock.send(bytes.fromhex(forward.udp_request))
-            async with asyncio.timeout(timeout_s):
-                await readable.wait()
-            sock.recv(1)
+        forward, readable, backend = self._forward, asyncio.Event(), None
+        try:
+            async with self._slots, asyncio.timeout(timeout_s):
+                with entered(self._namespace):
+                    sock = socket.socket(socket.AF_INET if forward.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
+                with sock, closing(Readable(sock.fileno(), readable.set)):
+                    sock.setblocking(False)
+                    sock.connect((forward.address, port))
+                    sock.send(bytes.fromhex(forward.udp_request))
+                    try:
+                        await readable.wait()
+                    finally:
+                        backend = self._backend(wire.UDP, sock.getsockname()[:2], port) if self._local else None
+                    sock.recv(1)
+        except OSError:
+            await self._follow(port, backend, timeout_s)
+            raise
+        await self._follow(port, backend, timeout_s)
+
+    async def _follow(self, port: int, backend: _Endpoint | None, timeout_s: float) -> None:
+        """If a local UDP port has a new backend, delete the conntrack entries that hold clients at a dead one.
+
+        A container may restart with another address, and a client that keeps sending would keep the old one forever.
+        A backend that works keeps its clients, since a NAT rule may balance between several.
+        """
+        forward = self._forward
+        if backend is None or backend == self._backends.get(port, (forward.to, forward.translated(port))):
+            return
+        self._backends[port] = backend
+        with suppress(OSError):
+            former = await asyncio.to_thread(_udp_flows, forward.address, port)
+            former.pop(backend, None)
+            for (address, number), flows in list(former.items())[:_MAX_FORMER_BACKENDS]:
+                probe = ForwardProbe(Forward(address, "udp", number, number, address, number), None, self._slots)
+                dead = await probe.attempt(timeout_s)
+                await asyncio.to_thread(query.delete, [x for x in flows if dead or not x.status & wire.SEEN_REPLY])
+
+
+def _udp_flows(address: str, port: int) -> dict[_Endpoint, list[wire.Connection]]:
+    """Return the translated UDP flows to a port, grouped by their destination after NAT. Blocks."""
+    found: dict[_Endpoint, list[wire.Connection]] = {}
+    wanted = wire.UDP, ip_address(address).packed, port.to_bytes(2)
+    for flow in query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT):
+        if (flow.protocol, flow.target, flow.target_port) == wanted:
+            found.setdefault((str(ip_address(flow.answering)), int.from_bytes(flow.answering_port)), []).append(flow)
+    return found
 
 
 async def _is_alive(address: str, port: int, timeout_s: float) -> bool:

@@ -1,4 +1,4 @@
-"""Runs a pool's health check, a TCP handshake or an HTTP GET, from a separate network namespace on the gateway.
+"""Runs a pool's health check, a TCP handshake or an HTTP(S) GET, from a separate network namespace on the gateway.
 
 From there the packets enter the host by an interface and meet its prerouting, DNAT and forward or input rules, as a
 client's do. A connection made on the host itself would skip them.
@@ -9,6 +9,9 @@ import errno
 import os
 import re
 import socket
+import ssl
+from contextlib import ExitStack, suppress
+from functools import cache
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
@@ -17,11 +20,13 @@ from fsm.records import HealthCheck
 
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})\b")
 _LONGEST_LINE = 4096
-_LONGEST_RESPONSE = 65_536
+_LONGEST_RESPONSE = 1 << 20
+_DRAIN_S = 0.25
+"""How long the rest of a response is read. Closing with unread data sends a reset, which servers log as an error."""
 
 
 async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -> str:
-    """Run a TCP or HTTP health check once, and return the reason for its failure, or "" if it passed.
+    """Run a TCP, HTTP or HTTPS health check once, and return the reason for its failure, or "" if it passed.
 
     The reason includes nothing from the service's response except the HTTP status code.
     """
@@ -32,18 +37,31 @@ async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -
         if not check.path:
             await handshake(check.address, check.port, timeout_s, namespace=namespace)
             return ""
+        context = await asyncio.to_thread(_tls_context, verify=check.verify_certificate) if check.tls else None
         with entered(namespace):
             sock = socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET)
-        with sock:
+        with ExitStack() as stack:
             sock.setblocking(False)
             async with asyncio.timeout(timeout_s):
-                await asyncio.get_running_loop().sock_connect(sock, (check.address, check.port))
+                await asyncio.get_running_loop().sock_connect(stack.enter_context(sock), (check.address, check.port))
+                error = "no TLS handshake in time"
+                name = _server_name(check.host or target) if context else None
+                stack.pop_all()  # from here the transport closes the socket, also if it fails
+                reader, writer = await asyncio.open_connection(sock=sock, ssl=context, server_hostname=name)
+                stack.callback(writer.transport.abort)
                 error = "no HTTP response in time"
-                error = await _get(sock, check.path, check.host or target)
+                error = await _get(reader, writer, check.path, check.host or target)
+            await _finish(reader, writer)
     except TimeoutError:
         pass
+    except ssl.SSLCertVerificationError as failure:
+        error = f"invalid certificate: {failure.verify_message}"
+    except ssl.SSLError as failure:
+        error = f"TLS failed: {(failure.reason or 'protocol error').lower().replace('_', ' ')}"
+    except ValueError:
+        error = "the host is not a valid TLS server name"
     except OSError as failure:
-        error = os.strerror(failure.errno or 0).lower()
+        error = os.strerror(failure.errno or errno.ECONNRESET).lower()
     except KernelRefused as failure:
         error = str(failure)
     return f"{target}: {error}" if error else ""
@@ -61,12 +79,38 @@ async def path_error(address: str, port: int, source: str | None, namespace: str
     return 0
 
 
-async def _get(sock: socket.socket, path: str, host: str) -> str:
-    loop = asyncio.get_running_loop()
+@cache
+def _tls_context(*, verify: bool) -> ssl.SSLContext:
+    """Blocks while it loads the host's CA certificates."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if verify:
+        context.load_default_certs()
+    else:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def _server_name(host: str) -> str:
+    """Return a Host header without its port and brackets. TLS sends no name for an IP address."""
+    return host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
+
+
+async def _finish(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Read the rest of a response and close the connection in an orderly way, if that is quick."""
+    with suppress(OSError):
+        async with asyncio.timeout(_DRAIN_S):
+            left = _LONGEST_RESPONSE
+            while left > 0 and (data := await reader.read(left)):
+                left -= len(data)
+            writer.close()
+            await writer.wait_closed()
+
+
+async def _get(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, host: str) -> str:
     request = f"GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: bgplb-health-check\r\nConnection: close\r\n\r\n"
-    await loop.sock_sendall(sock, request.encode("ascii"))
+    writer.write(request.encode("ascii"))
     head = b""
-    while b"\n" not in head and len(head) < _LONGEST_LINE and (data := await loop.sock_recv(sock, _LONGEST_RESPONSE)):
+    while b"\n" not in head and len(head) < _LONGEST_LINE and (data := await reader.read(_LONGEST_LINE)):
         head += data
     if (match := _STATUS_LINE.match(head)) is None:
         return "the response is not HTTP" if head else "closed without a response"

@@ -4,8 +4,10 @@ from dataclasses import astuple, dataclass
 from functools import lru_cache
 from hashlib import sha256
 
-EVERY_PORT, FIRST_PORT, HOST = "EveryPort", "FirstPort", "Host"
+EVERY_PORT, FIRST_PORT, HOST, NO_CHECK = "EveryPort", "FirstPort", "Host", "None"
 """The values of `Forward.check`."""
+CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S = 2, 60
+"""The default and the longest time between two attempts of a health check."""
 MAX_SHIFTED = 1024
 """The longest range that can be forwarded to other port numbers, since each port takes an entry in an nftables map."""
 MAX_PROXIED = 256
@@ -72,6 +74,7 @@ class Forward(PortRule):
     check: str = EVERY_PORT
     udp_request: str = ""
     """A datagram, in hexadecimal, to which the service must reply."""
+    check_interval_s: int = CHECK_INTERVAL_S
 
     def translated(self, port: int) -> int:
         return port - self.port + self.to_port
@@ -90,4 +93,10 @@ def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False) -> str:
     """
     if not rules and not proxy_neighbors:
         return ""
-    return sha256(repr(([astuple(rule) for rule in rules], proxy_neighbors)).encode()).hexdigest()[:16]
+    return sha256(repr(([_hashed(rule) for rule in rules], proxy_neighbors)).encode()).hexdigest()[:16]
+
+
+def _hashed(rule: PortRule) -> tuple[object, ...]:
+    """Return a rule's fields without a default check interval, so that releases that lack the field agree."""
+    default = isinstance(rule, Forward) and rule.check_interval_s == CHECK_INTERVAL_S
+    return astuple(rule)[:-1] if default else astuple(rule)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from fsm.records.cluster import PodTarget
-from fsm.records.forwarding import Forward, PortMapping
+from fsm.records.forwarding import NO_CHECK, Forward, PortMapping
 from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.schema import SCHEMA
 from fsm.records.services import PoolServices, PortRange
@@ -102,13 +102,16 @@ class Reservation:
 
 @dataclass(frozen=True, slots=True)
 class HealthCheck:
-    """A pool's service check: an HTTP GET of `path`, or a TCP connect if that is empty."""
+    """A pool's service check: an HTTP GET of `path`, or a TCP handshake if that is empty."""
 
     address: str
     port: int
     path: str = ""
     host: str = ""
     interval_s: int = 2
+    tls: bool = False
+    """Whether the GET uses HTTPS, with `host` as the server name."""
+    verify_certificate: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,6 +193,11 @@ class PoolSpec:
     def checked(self) -> bool:
         """Whether gateways check a service of this pool: by its health check, or because they forward to one."""
         return self.health_check is not None or bool(self.forwards)
+
+    @property
+    def check_disabled(self) -> bool:
+        """Whether it forwards to a service that nothing checks. Gateways then report only that they forward."""
+        return self.health_check is None and bool(self.forwards) and all(x.check == NO_CHECK for x in self.forwards)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from fsm.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.fence import FenceState, apart
 from fsm.records import AgentBase, EdgePool, HealthCheck, NodePool, Tunnel
 from fsm.records.cluster import MAX_PODS, PodTarget, is_pod_address
-from fsm.records.forwarding import MAX_PROXIED, MAX_SHIFTED, Forward, PortRule
+from fsm.records.forwarding import MAX_CHECK_INTERVAL_S, MAX_PROXIED, MAX_SHIFTED, Forward, PortRule
 
 MAX_EPOCH = 2**63 - 1
 _MAX_NAME = 200
@@ -156,6 +156,7 @@ def _check_port_rule(rule: PortRule) -> None:
     _within(rule.port, 65535)(rule.end_port)
     if isinstance(rule, Forward):
         bytes.fromhex(rule.udp_request)
+        _within(1, MAX_CHECK_INTERVAL_S)(rule.check_interval_s)
         _within(1, 65535 if rule.to_port == rule.port else MAX_SHIFTED)(len(rule.ports))
 
 
@@ -167,7 +168,7 @@ def _check_health_check(check: HealthCheck, prefixes: tuple[str, ...]) -> None:
     if not any(ip_address(check.address) in ip_network(prefix) for prefix in prefixes):
         raise ValueError(f"health check address {check.address} is not in the pool")
     _within(1, 65535)(check.port)
-    _within(1, 60)(check.interval_s)
+    _within(1, MAX_CHECK_INTERVAL_S)(check.interval_s)
     if not all("!" <= character <= "~" for character in check.path + check.host):
         raise ValueError("health check path and host must be printable ASCII without spaces")
 

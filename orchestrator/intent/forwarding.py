@@ -6,7 +6,16 @@ from typing import Annotated, Literal, Self
 
 from pydantic import ConfigDict, JsonValue, model_validator
 
-from fsm.records.forwarding import MAX_SHIFTED, Forward, PortMapping, PortRule
+from fsm.records.forwarding import (
+    CHECK_INTERVAL_S,
+    HOST,
+    MAX_CHECK_INTERVAL_S,
+    MAX_SHIFTED,
+    NO_CHECK,
+    Forward,
+    PortMapping,
+    PortRule,
+)
 from fsm.records.services import PortRange
 from orchestrator.config.problems import refuse, setting
 from orchestrator.intent.fields import LONGEST_PREFIX, RULES, Check, Manifest, matching
@@ -52,7 +61,8 @@ _FORWARD_RELATIONS: list[JsonValue] = [
         "fieldPath": ".toPort",
     },
     {
-        "rule": "!has(self.udpRequest) || (self.protocol == 'UDP' && (!has(self.check) || self.check != 'Host'))",
+        "rule": "!has(self.udpRequest) || (self.protocol == 'UDP' && (!has(self.check) || "
+        "!(self.check in ['Host', 'None'])))",
         "message": UDP_ONLY,
         "fieldPath": ".udpRequest",
     },
@@ -120,10 +130,17 @@ class ForwardSpec(_Ports):
         "Use the gateway's address as the source, so that a service on another host replies to the gateway",
         allowed="true or false",
     )
-    check: Literal["EveryPort", "FirstPort", "Host"] = setting(
+    check: Literal["EveryPort", "FirstPort", "Host", "None"] = setting(
         "EveryPort",
-        "Which ports must be open. Host: none, for ports that the service opens on demand",
-        allowed="EveryPort, FirstPort or Host",
+        "Which ports must be open. Host: none, for ports that the service opens on demand. None: check nothing",
+        allowed="EveryPort, FirstPort, Host or None",
+    )
+    check_interval_seconds: int = setting(
+        CHECK_INTERVAL_S,
+        "Time between two attempts of the check, in seconds. Three equal results in a row count",
+        allowed=f"1 to {MAX_CHECK_INTERVAL_S} seconds",
+        ge=1,
+        le=MAX_CHECK_INTERVAL_S,
     )
     udp_request: Request | None = setting(
         None, "Datagram to which a UDP service must reply. Without it, a silent port passes", allowed=REQUEST_RULE
@@ -131,8 +148,10 @@ class ForwardSpec(_Ports):
 
     def record(self) -> Forward:
         """Convert this entry to the record that is stored in etcd as part of the pool's spec."""
-        target = self.to or "", self.to_port or self.port
-        return Forward(self.address, *self._range(), *target, self.masquerade, self.check, self.udp_request or "")
+        target = self.to or "", self.to_port or self.port, self.masquerade
+        check = self.check, self.udp_request or "", self.check_interval_seconds
+        fields = (*self._range(), *target, *check)
+        return Forward(self.address, *fields)
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
@@ -140,7 +159,7 @@ class ForwardSpec(_Ports):
         broken = list(_errors(rule))
         if rule.to_port != rule.port and (len(rule.ports) > MAX_SHIFTED or rule.translated(rule.end_port) > 65535):
             broken.append(("toPort", SHIFTED))
-        if self.udp_request and (self.protocol != "UDP" or self.check == "Host"):
+        if self.udp_request and (self.protocol != "UDP" or self.check in (HOST, NO_CHECK)):
             broken.append(("udpRequest", UDP_ONLY))
         refuse(broken)
         return self

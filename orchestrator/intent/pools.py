@@ -136,13 +136,19 @@ class HealthCheckSpec(Manifest):
     port: int = setting(..., "TCP port of the service", allowed="1 to 65535", ge=1, le=65535)
     path: HttpPath | None = setting(
         None,
-        "Path for an HTTP GET without TLS, which passes with status 200 to 399. Without it the check is a TCP connect",
+        "Path for a GET, which passes with status 200 to 399. Without it the check is a TCP handshake",
         allowed=PATH_RULE,
     )
     host: HttpHost | None = setting(
         None,
-        "Host header of the HTTP GET; by default the address and port",
+        "Host header of the GET, and the server name (SNI) with HTTPS; by default the address and port",
         allowed=HOST_RULE,
+    )
+    scheme: Literal["HTTP", "HTTPS"] = setting("HTTP", "Protocol of the GET", allowed="HTTP or HTTPS")
+    verify_certificate: bool = setting(
+        False,
+        "With HTTPS, fail unless the certificate is valid for `host` and signed by a CA that the gateway trusts",
+        allowed="true or false",
     )
     interval_seconds: int = setting(
         2,
@@ -155,7 +161,8 @@ class HealthCheckSpec(Manifest):
 
     def record(self) -> HealthCheck:
         """Convert this health check to the record that is stored in etcd as part of the pool's spec."""
-        return HealthCheck(self.address, self.port, self.path or "", self.host or "", self.interval_seconds)
+        request, tls = (self.path or "", self.host or ""), (self.scheme == "HTTPS", self.verify_certificate)
+        return HealthCheck(self.address, self.port, *request, self.interval_seconds, *tls)
 
 
 def _family(net: str) -> str:
@@ -183,6 +190,8 @@ IN_AGGREGATE = "within aggregate or aggregateIPv6"
 OF_POOL = "an address within spec.addresses"
 WITH_AGGREGATE = "given together with aggregate; an IPv6-only pool has its prefix there"
 WITH_PATH = "given together with path: a TCP check sends no Host header"
+HTTPS_WITH_PATH = "HTTP unless path is given: a TCP check does not use TLS"
+WITH_HTTPS_AND_HOST = "false unless scheme is HTTPS and host names the certificate's subject"
 ONE_OWNER = "Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway"
 MEETS = "(a != b && (cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))"
 
@@ -253,6 +262,19 @@ RELATIONS: JsonValue = [
         "rule": "!has(self.healthCheck) || !has(self.healthCheck.host) || has(self.healthCheck.path)",
         "message": WITH_PATH,
         "fieldPath": ".healthCheck.host",
+    },
+    {
+        "rule": "!has(self.healthCheck) || !has(self.healthCheck.scheme) || self.healthCheck.scheme == 'HTTP' || "
+        "has(self.healthCheck.path)",
+        "message": HTTPS_WITH_PATH,
+        "fieldPath": ".healthCheck.scheme",
+    },
+    {
+        "rule": "!has(self.healthCheck) || !has(self.healthCheck.verifyCertificate) || "
+        "!self.healthCheck.verifyCertificate || "
+        "(has(self.healthCheck.host) && has(self.healthCheck.scheme) && self.healthCheck.scheme == 'HTTPS')",
+        "message": WITH_HTTPS_AND_HOST,
+        "fieldPath": ".healthCheck.verifyCertificate",
     },
     {
         "rule": "!has(self.failover) || self.failover != 'PerEdge' || !has(self.sessionAddresses) || "
@@ -437,6 +459,10 @@ class EIPPoolSpec(Manifest):
             broken.append(("healthCheck.address", "an address without a zone"))
         if self.health_check and self.health_check.host and not self.health_check.path:
             broken.append(("healthCheck.host", WITH_PATH))
+        if (check := self.health_check) and check.scheme == "HTTPS" and not check.path:
+            broken.append(("healthCheck.scheme", HTTPS_WITH_PATH))
+        if check and check.verify_certificate and not (check.scheme == "HTTPS" and check.host):
+            broken.append(("healthCheck.verifyCertificate", WITH_HTTPS_AND_HOST))
         if self.failover == "PerEdge" and self.session_addresses:
             broken.append(("failover", ONE_OWNER))
         reserved = [each.address for each in self.reservations]

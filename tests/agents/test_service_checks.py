@@ -1,18 +1,25 @@
 """Health checks against real sockets, and how their attempts become a result."""
 
 import asyncio
+import os
 import socket
+import ssl
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
+from cryptography.x509 import DNSName
 
+from dataplane.probe import service
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import attempt, path_error
 from fsm.records import HealthCheck, NodePool
-from fsm.records.forwarding import Forward
+from fsm.records.forwarding import Forward, digest
 from orchestrator.agents.node import service_checks
-from orchestrator.agents.node.service_checks import ServiceChecks
+from orchestrator.agents.node.service_checks import ForwardCheck, ServiceChecks
 from orchestrator.agents.validation import check_pool
+from orchestrator.store.certificates import Authority
+from tests.contract.store.clocks import VirtualClock
 
 
 @pytest.mark.parametrize(
@@ -43,6 +50,66 @@ async def test_http(response, error):
         assert await attempt(check, None, 1 if response is None else 20) == (error and f"127.0.0.1:{port}: {error}")
         await done.wait()
     assert requests[0].startswith(b"GET /healthz?a=1 HTTP/1.1\r\nHost: www.example.com\r\n")
+
+
+@pytest.mark.parametrize(
+    ("host", "verify", "trusted", "error"),
+    [
+        ("www.example.com:8443", False, False, ""),
+        ("", False, False, ""),
+        ("www.example.com", True, True, ""),
+        ("www.example.com", True, False, "invalid certificate: unable to get local issuer certificate"),
+        ("other.example.com", True, True, "invalid certificate: Hostname mismatch"),
+        ("www..example.com", False, False, "the host is not a valid TLS server name"),
+    ],
+)
+async def test_https(tmp_path, monkeypatch, host, verify, trusted, error):
+    authority, names, requests = Authority("site", datetime.now(UTC), 1), [], []
+    for name, text in authority.issue("web", "server", [DNSName("www.example.com")]).items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "ca.crt").write_text(authority.pem)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt") if trusted else os.devnull)
+    monkeypatch.setattr(service, "_tls_context", service._tls_context.__wrapped__)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
+    context.sni_callback = lambda _socket, name, _context: names.append(name)
+
+    async def serve(reader, writer):
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context) as server:
+        port = server.sockets[0].getsockname()[1]
+        check = HealthCheck("127.0.0.1", port, "/", host, tls=True, verify_certificate=verify)
+        found = (await attempt(check, None, 20)).partition(": ")[2]
+    assert found.startswith(error) and bool(found) == bool(error)
+    if not error:
+        assert names == [host.partition(":")[0] or None]
+        assert f"Host: {host or f'127.0.0.1:{port}'}".encode() in requests[0]
+
+
+@pytest.mark.parametrize(
+    ("reply", "error"),
+    [
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "TLS failed"),
+        (b"", "connection reset"),
+        (None, "no TLS handshake in time"),
+    ],
+)
+async def test_https_to_a_port_without_tls(reply, error):
+    closed = asyncio.Event()
+
+    async def serve(reader, writer):
+        await reader.read(4096)
+        writer.write(await reader.read() if reply is None else reply)
+        writer.close()
+        closed.set()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        check = HealthCheck("127.0.0.1", server.sockets[0].getsockname()[1], "/", tls=True)
+        assert error in await attempt(check, None, 1 if reply is None else 20)
+        await closed.wait()
 
 
 async def test_tcp():
@@ -147,3 +214,59 @@ def test_an_agent_rejects_an_invalid_forward(wrong):
     check_pool(NodePool(("192.0.2.0/26",), False, 1, forwards=(good,)))
     with pytest.raises(ValueError):
         check_pool(NodePool(("192.0.2.0/26",), False, 1, forwards=(replace(good, **wrong),)))
+
+
+@pytest.mark.parametrize(
+    ("bound", "address"), [("127.0.0.1", "127.0.0.1"), ("::ffff:127.0.0.1", "127.0.0.1"), ("::1", "::1")]
+)
+async def test_a_local_socket_fails_while_clients_wait_and_none_is_served(bound, address):
+    async def failures(count):
+        return [bool(await probe.attempt(20)) for _ in range(count)]
+
+    with socket.socket(socket.AF_INET6 if ":" in bound else socket.AF_INET) as server:
+        server.bind((bound, 0))
+        server.listen()
+        port = server.getsockname()[1]
+        probe = ForwardProbe(Forward(address, "tcp", port, port, address, port), None, asyncio.Semaphore(), local=True)
+        assert await failures(5) == 5 * [False]
+        with socket.create_connection((address, port)), socket.create_connection((address, port)):
+            assert await failures(4) == [False, False, True, True]
+            with server.accept()[0]:
+                assert await failures(5) == 5 * [False], "it serves one client at a time"
+
+
+async def test_a_host_check_and_no_check_send_nothing_to_a_udp_service():
+    with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as server:
+        server.bind(("127.0.0.1", 0))
+        port = server.getsockname()[1]
+        for check in ("Host", "None"):
+            forward = Forward("127.0.0.1", "udp", port, port, "127.0.0.1", port, check=check)
+            assert await ForwardProbe(forward, None, asyncio.Semaphore()).attempt(3) == ""
+        with pytest.raises(BlockingIOError):
+            server.recv(1)
+
+
+async def test_each_forward_has_its_interval_and_the_first_result_comes_early(monkeypatch):
+    clock, times = VirtualClock(), {80: [], 22: []}
+
+    async def port(_self, number, _timeout_s):
+        times[number].append(clock.now())
+        return "refused" if number == 22 and len(times[22]) > 3 else ""
+
+    monkeypatch.setattr(ForwardProbe, "_port", port)
+    changes = []
+    checks = ServiceChecks(clock, None, lambda pool: changes.append((checks.result(pool)[0], clock.now())))
+    forwards = [Forward("10.79.0.1", "tcp", n, n, "192.0.2.1", n, check_interval_s=s) for n, s in ((80, 2), (22, 30))]
+    checks.follow({"web": ForwardCheck(tuple(forwards), "")})
+    await clock.advance(100)
+    await checks.close()
+    start = times[22][0]
+    assert [round(at - start) for at in times[22]] == [0, 2, 4, 34, 64, 94]
+    assert len(times[80]) == 50
+    assert [(state, round(at - start)) for state, at in changes] == [("passing", 4), ("doubtful", 34), ("failing", 94)]
+
+
+def test_the_digest_of_a_released_forward_is_unchanged():
+    forward = Forward("10.79.0.1", "tcp", 443, 443, "192.168.1.20", 443)
+    assert digest((forward,)) == "3fdc28959e762d9f"
+    assert digest((replace(forward, check_interval_s=30),)) != digest((forward,))

@@ -23,6 +23,11 @@ ONE = [
             ("forwards", "address: 192.0.2.1, to: 'fd00::1'", "to: value 'fd00::1': must be of the same IP version"),
             ("forwards", "address: 192.0.2.1, endPort: 81, toPort: 65535", "toPort: value '65535': must be equal"),
             ("forwards", "address: 192.0.2.1, udpRequest: ab", "udpRequest: value 'ab': must be left out"),
+            (
+                "forwards",
+                "address: 192.0.2.1, checkIntervalSeconds: 0",
+                "checkIntervalSeconds: value '0': must be",
+            ),
         )
     ),
     (
@@ -44,6 +49,16 @@ ONE = [
         "TCP health check with a host",
         POOL + "  healthCheck: {address: 192.0.2.10, port: 80, host: www.example.com}\n",
         f"{FIRST}: spec.healthCheck.host: value 'www.example.com': must be given together with path",
+    ),
+    (
+        "HTTPS health check without a path",
+        POOL + "  healthCheck: {address: 192.0.2.10, port: 443, scheme: HTTPS}\n",
+        f"{FIRST}: spec.healthCheck.scheme: value 'HTTPS': must be HTTP unless path is given",
+    ),
+    (
+        "certificate verification without a host",
+        POOL + "  healthCheck: {address: 192.0.2.10, port: 443, path: /, scheme: HTTPS, verifyCertificate: true}\n",
+        f"{FIRST}: spec.healthCheck.verifyCertificate: value 'true': must be false unless scheme is HTTPS",
     ),
     (
         "per-edge failover with session addresses",

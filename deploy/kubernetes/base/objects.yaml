@@ -790,21 +790,32 @@ spec:
                     - rule: self >= 1 && self <= 65535
                       message: 1 to 65535
                   path:
-                    description: 'Path for an HTTP GET without TLS, which passes with status 200 to 399. Without it the check
-                      is a TCP connect. Allowed: up to 256 ASCII characters without spaces that begin with /, such as /healthz.'
+                    description: 'Path for a GET, which passes with status 200 to 399. Without it the check is a TCP handshake.
+                      Allowed: up to 256 ASCII characters without spaces that begin with /, such as /healthz.'
                     type: string
                     maxLength: 256
                     x-kubernetes-validations:
                     - message: up to 256 ASCII characters without spaces that begin with /, such as /healthz
                       rule: self.matches('^/[!-~]*$')
                   host:
-                    description: 'Host header of the HTTP GET; by default the address and port. Allowed: a host name or IP
-                      address with an optional port, such as example.com or [2001:db8::1]:8080.'
+                    description: 'Host header of the GET, and the server name (SNI) with HTTPS; by default the address and
+                      port. Allowed: a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080.'
                     type: string
                     maxLength: 256
                     x-kubernetes-validations:
                     - message: a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080
                       rule: self.matches('^([A-Za-z0-9._-]+|\\[[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*\\])(:[0-9]+)?$')
+                  scheme:
+                    description: 'Protocol of the GET. Allowed: HTTP or HTTPS. Default: HTTP.'
+                    type: string
+                    maxLength: 253
+                    x-kubernetes-validations:
+                    - rule: self in ['HTTP', 'HTTPS']
+                      message: HTTP or HTTPS
+                  verifyCertificate:
+                    description: 'With HTTPS, fail unless the certificate is valid for `host` and signed by a CA that the
+                      gateway trusts. Allowed: true or false. Default: false.'
+                    type: boolean
                   intervalSeconds:
                     description: 'Time between two attempts, in seconds. An attempt times out after three quarters of it;
                       three equal results in a row count. Allowed: 1 to 60 seconds. Default: 2.'
@@ -967,13 +978,21 @@ spec:
                         the gateway. Allowed: true or false. Default: true.'
                       type: boolean
                     check:
-                      description: 'Which ports must be open. Host: none, for ports that the service opens on demand. Allowed:
-                        EveryPort, FirstPort or Host. Default: EveryPort.'
+                      description: 'Which ports must be open. Host: none, for ports that the service opens on demand. None:
+                        check nothing. Allowed: EveryPort, FirstPort, Host or None. Default: EveryPort.'
                       type: string
                       maxLength: 253
                       x-kubernetes-validations:
-                      - rule: self in ['EveryPort', 'FirstPort', 'Host']
-                        message: EveryPort, FirstPort or Host
+                      - rule: self in ['EveryPort', 'FirstPort', 'Host', 'None']
+                        message: EveryPort, FirstPort, Host or None
+                    checkIntervalSeconds:
+                      description: 'Time between two attempts of the check, in seconds. Three equal results in a row count.
+                        Allowed: 1 to 60 seconds. Default: 2.'
+                      type: integer
+                      format: int64
+                      x-kubernetes-validations:
+                      - rule: self >= 1 && self <= 60
+                        message: 1 to 60 seconds
                     udpRequest:
                       description: 'Datagram to which a UDP service must reply. Without it, a silent port passes. Allowed:
                         1 to 512 bytes in hexadecimal, such as 70696e67.'
@@ -999,7 +1018,8 @@ spec:
                       < 1024 && self.toPort + self.endPort - self.port <= 65535)'
                   - fieldPath: .udpRequest
                     message: left out unless protocol is UDP and check is EveryPort or FirstPort
-                    rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || self.check != ''Host''))'
+                    rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || !(self.check in [''Host'',
+                      ''None''])))'
               proxyNeighbors:
                 description: 'The edges answer ARP and NDP for the pool''s addresses (at most 256), which are on their link.
                   Allowed: true or false. Default: false.'
@@ -1249,6 +1269,13 @@ spec:
             - fieldPath: .healthCheck.host
               message: 'given together with path: a TCP check sends no Host header'
               rule: '!has(self.healthCheck) || !has(self.healthCheck.host) || has(self.healthCheck.path)'
+            - fieldPath: .healthCheck.scheme
+              message: 'HTTP unless path is given: a TCP check does not use TLS'
+              rule: '!has(self.healthCheck) || !has(self.healthCheck.scheme) || self.healthCheck.scheme == ''HTTP'' || has(self.healthCheck.path)'
+            - fieldPath: .healthCheck.verifyCertificate
+              message: false unless scheme is HTTPS and host names the certificate's subject
+              rule: '!has(self.healthCheck) || !has(self.healthCheck.verifyCertificate) || !self.healthCheck.verifyCertificate
+                || (has(self.healthCheck.host) && has(self.healthCheck.scheme) && self.healthCheck.scheme == ''HTTPS'')'
             - fieldPath: .failover
               message: Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway
               rule: '!has(self.failover) || self.failover != ''PerEdge'' || !has(self.sessionAddresses) || size(self.sessionAddresses)

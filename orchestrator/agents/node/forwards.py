@@ -1,7 +1,7 @@
 """Forwards ports of pool addresses to services, and checks the services' health, on owner and standby gateways."""
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from dataplane.conntrack.stale import delete_outdated
@@ -9,10 +9,12 @@ from dataplane.host.sockets import Listener, default_source, listeners
 from dataplane.model import TABLE_MAIN, KernelState, Route
 from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
+from fsm.records import PathFault
 from fsm.records.forwarding import Forward, digest
 from orchestrator.agents.controller import Duty, Wanted
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.node.published_ports import PublishedRanges
 from orchestrator.agents.node.service_checks import ForwardCheck, ServiceChecks
 from orchestrator.config.node_agent import NodeAgentConfig
 
@@ -30,6 +32,9 @@ class PortForwards(Duty):
         self.active: tuple[Forward, ...] = ()
         """The forwards of all pools, with an address of this gateway in place of an empty target."""
         self._applied: tuple[Forward, ...] = ()
+        self._ranges = PublishedRanges(config.wireguard.interface_prefix)
+        self._rewritten: frozenset[Forward] = frozenset()
+        """The forwards that a container's DNAT rule may complete."""
 
     async def begin(self) -> None:
         """Compute the rules before the first pass replaces the nftables table, so that a restart leaves no gap."""
@@ -52,6 +57,9 @@ class PortForwards(Duty):
         """Start and stop the health checks of forwarded ports, now that their rules and routes are installed."""
         self._services.follow(self._checks)
 
+    def faults(self) -> Sequence[PathFault]:
+        return self._ranges.faults
+
     def report(self) -> None:
         for pool in self._checks:
             self._publish(pool)
@@ -68,13 +76,19 @@ class PortForwards(Duty):
         stated = node_state.forwards(state.pools) if state.base.tunnels else {}
         local_udp = any(each.protocol == "udp" and not each.to for rules in stated.values() for each in rules)
         bound = await asyncio.to_thread(listeners, ["udp"]) if local_udp else []
-        self._checks = {
-            pool: ForwardCheck(tuple(replace(x, to=x.to or self._local(x, bound)) for x in rules), digest(rules))
-            for pool, rules in sorted(stated.items())
-        }
-        active = tuple(each for check in self._checks.values() for each in check.forwards if each.to)
-        nft = self._wanted.kernel.nft if active == self.active else forward_rules(active)
-        self.active = active
+        own = {"", self._lan_address, *self._pools.own()}
+        checks = {}
+        for pool, rules in sorted(stated.items()):
+            forwards = tuple(replace(x, to=x.to or self._local(x, bound)) for x in rules)
+            here = frozenset(each for each, rule in zip(forwards, rules, strict=True) if each.to and rule.to in own)
+            checks[pool] = ForwardCheck(forwards, digest(rules), local=here)
+        local = frozenset(each for check in checks.values() for each in check.local)
+        await self._ranges.refresh(local)
+        active = tuple(each for check in checks.values() for each in check.forwards if each.to)
+        rewritten = local - self._ranges.excluded
+        unchanged = (active, rewritten) == (self.active, self._rewritten)
+        nft = self._wanted.kernel.nft if unchanged else forward_rules(active, rewritten)
+        self._checks, self.active, self._rewritten = checks, active, rewritten
         self._wanted = Wanted(KernelState(routes=frozenset(self._check_routes()), nft=nft))
 
     def _local(self, forward: Forward, bound: list[Listener]) -> str:

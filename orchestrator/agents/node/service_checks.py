@@ -2,8 +2,9 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from zlib import crc32
 
@@ -11,7 +12,8 @@ from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import attempt
 from fsm.ports import Clock
 from fsm.records import HealthCheck
-from fsm.records.forwarding import Forward
+from fsm.records.forwarding import CHECK_INTERVAL_S, Forward
+from fsm.service import worst
 from fsm.types import Probe
 
 IN_A_ROW = 3
@@ -24,6 +26,8 @@ REMEMBERED = 30
 """A check that broke down twice within this many attempts stays doubtful: a flaky backend is flaky everywhere."""
 TIMEOUT_SHARE = 0.75
 """The timeout of one attempt, as a fraction of the check interval."""
+MAX_FORWARD_TIMEOUT_S = 3.0
+"""The longest wait for a forwarded port, whose replies come from the LAN."""
 MOST_AT_ONCE = 256
 """Concurrency limit, so that hanging checks cannot use up the agent's file descriptors."""
 
@@ -32,12 +36,14 @@ MOST_AT_ONCE = 256
 class ForwardCheck:
     """A health check of all of a pool's forwarded ports, which fails if any of them fails.
 
-    `digest` tells the leader which version of the forwarding rules was checked.
+    `digest` tells the leader which version of the forwarding rules was checked. `local` lists the forwards whose target
+    is an address of this gateway. `interval_s` is unused: each forward has its own.
     """
 
     forwards: tuple[Forward, ...]
     digest: str
-    interval_s: int = 2
+    interval_s: int = CHECK_INTERVAL_S
+    local: frozenset[Forward] = frozenset()
 
 
 Check = HealthCheck | ForwardCheck
@@ -79,24 +85,45 @@ class ServiceChecks:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _run(self, pool: str, check: Check) -> None:
-        forwards = check.forwards if isinstance(check, ForwardCheck) else ()
-        probes = [ForwardProbe(each, self._namespace, self._slots) for each in forwards]
-        timeout_s = TIMEOUT_SHARE * check.interval_s
+        attempts: dict[int, Callable[[], Awaitable[str]]] = {}
+        if isinstance(check, ForwardCheck):
+            for interval_s in {each.check_interval_s for each in check.forwards}:
+                forwards = (each for each in check.forwards if each.check_interval_s == interval_s)
+                probes = [ForwardProbe(x, self._namespace, self._slots, local=x in check.local) for x in forwards]
+                attempts[interval_s] = partial(_first_error, probes, TIMEOUT_SHARE * interval_s)
+        else:
+            attempts[check.interval_s] = partial(self._attempt, check)
+        results: dict[int, tuple[str, str]] = dict.fromkeys(attempts, (Probe.UNKNOWN, ""))
+        await asyncio.gather(*(self._repeat(pool, once, every_s, results) for every_s, once in attempts.items()))
+
+    async def _attempt(self, check: HealthCheck) -> str:
+        async with self._slots:
+            return await attempt(check, self._namespace, TIMEOUT_SHARE * check.interval_s)
+
+    async def _repeat(
+        self, pool: str, once: Callable[[], Awaitable[str]], interval_s: int, results: dict[int, tuple[str, str]]
+    ) -> None:
+        """Run the pool's checks that have this interval, and publish the worst of `results`, which is by interval.
+
+        The first result does not wait for a long interval, because a gateway without one is no standby.
+        """
         errors: deque[str] = deque(maxlen=REMEMBERED)
-        due_s = self._clock.now() + crc32(pool.encode()) / 2**32 * check.interval_s  # spreads many pools out
+        initial_s = min(interval_s, CHECK_INTERVAL_S)
+        due_s = self._clock.now() + crc32(pool.encode()) / 2**32 * initial_s  # spreads many pools out
         while True:
             await self._clock.sleep(max(due_s - self._clock.now(), 0.0))
-            if isinstance(check, ForwardCheck):
-                due_s = self._clock.now() + check.interval_s
-                failures = await asyncio.gather(*(probe.attempt(timeout_s) for probe in probes))
-                errors.append(next(filter(None, failures), ""))
-            else:
-                async with self._slots:
-                    due_s = self._clock.now() + check.interval_s
-                    errors.append(await attempt(check, self._namespace, timeout_s))
-            if (state := _state(list(errors))) != self.result(pool)[0]:
-                self._results[pool] = state, "" if state is Probe.PASSING else next(filter(None, reversed(errors)))
+            due_s = self._clock.now() + (initial_s if len(errors) < IN_A_ROW - 1 else interval_s)
+            errors.append(await once())
+            state = _state(list(errors))
+            results[interval_s] = state, "" if state is Probe.PASSING else next(filter(None, reversed(errors)), "")
+            if (result := worst(*results.values()))[0] != self.result(pool)[0]:
+                self._results[pool] = result
                 self._on_change(pool)
+
+
+async def _first_error(probes: Sequence[ForwardProbe], timeout_s: float) -> str:
+    errors = await asyncio.gather(*(probe.attempt(min(timeout_s, MAX_FORWARD_TIMEOUT_S)) for probe in probes))
+    return next(filter(None, errors), "")
 
 
 def _state(errors: Sequence[str]) -> Probe:

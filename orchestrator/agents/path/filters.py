@@ -84,7 +84,11 @@ def _blocked_port(firewall: Firewall, clients: Packets, rule: PortRule, hook: st
     for port in firewall.distinct_ports(first, rule.translated(rule.end_port)):
         packets = replace(clients, protocol=rule.protocol, daddr=span(rule.to), dport=port, dnat=True)
         arriving = replace(packets, daddr=None, dnat=None, dport=port if first == rule.port else None)
-        path = (arriving, "prerouting"), (packets, hook), (packets.replies(), "output" if hook == "input" else hook)
+        if hook == "input" and any(firewall.redirects(packets, range(port, port + 1))):  # a container's published port
+            packets = replace(packets, daddr=None, dport=None)
+            path = (arriving, "prerouting"), (packets, "forward"), (packets.replies(), "forward")
+        else:
+            path = (arriving, "prerouting"), (packets, hook), (packets.replies(), "output" if hook == "input" else hook)
         for step in path:
             if drop := firewall.evaluate(*step).blocked:
                 return port, drop

@@ -1,0 +1,60 @@
+"""Finds listening TCP sockets of this host whose program accepts no connections (sock_diag(7))."""
+
+import asyncio
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from dataplane.errors import KernelRefused
+from dataplane.rtnetlink.query import DUMP, Queries
+
+STALLED_AFTER = 3
+"""Samples in a row in which a queue has not shrunk and its program holds no connection."""
+
+_NETLINK_SOCK_DIAG, _BY_FAMILY = 4, 20
+_LISTENING, _CONNECTED = 1 << 10, 1 << 1 | 1 << 4 | 1 << 5 | 1 << 8
+"""Bit masks of TCP states: LISTEN; ESTABLISHED, FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT."""
+_REQUEST, _REPLY = struct.Struct("=BBxxI2s46x"), struct.Struct("=4x2s2x16s28x4xI8xI")
+"""The fields that matter here of inet_diag_req_v2 and inet_diag_msg."""
+
+
+class _Socket(NamedTuple):
+    queued: int
+    """Of a listener: the connections that wait to be accepted."""
+    accepted: bool
+    """Of a connection: whether a program holds it."""
+
+
+class AcceptQueue:
+    """Samples the accept queue of one local address and port. The kernel completes handshakes for a hung program."""
+
+    def __init__(self, address: str, port: int) -> None:
+        self._address, self._port = ip_address(address), port
+        self._queued = self._samples = 0
+
+    async def stalled(self) -> bool:
+        """Take a sample, and return whether clients have been waiting while the program serves none.
+
+        A server that is merely busy holds connections, or its queue shrinks. False if the kernel does not tell.
+        """
+        before, self._queued = self._queued, sum(each.queued for each in self._sockets(_LISTENING))
+        idle = self._queued >= max(before, 1) and not await asyncio.to_thread(self._serving)
+        self._samples = self._samples + 1 if idle else 0
+        return self._samples >= STALLED_AFTER
+
+    def _serving(self) -> bool:
+        return any(each.accepted for each in self._sockets(_CONNECTED))
+
+    def _sockets(self, states: int) -> Iterator[_Socket]:
+        own = self._address.packed
+        with suppress(KernelRefused), closing(Queries(_NETLINK_SOCK_DIAG)) as queries:
+            for family in (socket.AF_INET, socket.AF_INET6) if self._address.version == 4 else (socket.AF_INET6,):
+                request = _REQUEST.pack(family, socket.IPPROTO_TCP, states, self._port.to_bytes(2))
+                wanted = own.ljust(16, b"\0") if family == socket.AF_INET else (bytes(10) + b"\xff\xff" + own)[-16:]
+                for reply in queries.ask(_BY_FAMILY, request, {}, DUMP):
+                    port, address, queued, inode = _REPLY.unpack_from(reply)
+                    if int.from_bytes(port) == self._port and address in (wanted, bytes(16)):
+                        yield _Socket(queued, inode != 0)

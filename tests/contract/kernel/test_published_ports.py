@@ -1,0 +1,151 @@
+"""Forwards to the gateway itself, where a container engine may have published the port by DNAT."""
+
+import socket
+import struct
+from contextlib import ExitStack
+from ipaddress import ip_address
+
+import pytest
+
+from dataplane.host.namespace import entered
+from dataplane.nft.firewall import Firewall
+from dataplane.nft.forwarding import forward_rules
+from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.table import Nft
+from fsm.records.forwarding import Forward
+from orchestrator.agents.node.published_ports import PublishedRanges
+from orchestrator.agents.path import filters
+from orchestrator.agents.path.layout import Layout
+from tests.contract.kernel.conftest import inside, ip, need
+
+FORMS = {4: "10.{}.0.{}", 6: "fd00:{}::{}"}
+
+
+class Site(ExitStack):
+    """client -- gateway -- container. The gateway's LAN address is on a third link."""
+
+    def __init__(self, make_namespace, version):
+        super().__init__()
+        need("nft")
+        at, bits = FORMS[version].format, 24 if version == 4 else 64
+        self.version, self.family = version, socket.AF_INET if version == 4 else socket.AF_INET6
+        self.gateway, self.client, self.container, lan = (make_namespace() for _ in range(4))
+        self.pool, self.source, self.inner, self.lan = at(9, 1), at(1, 2), at(2, 2), at(3, 1)
+        for namespace in (self.gateway, self.client, self.container):
+            inside(namespace, "sysctl", "-w", "net.ipv6.conf.default.accept_dad=0").check_returncode()
+        inside(self.gateway, "sysctl", "-w", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+        peers = {"bgplb-e0": self.client, "docker0": self.container, "lan0": lan}
+        for net, (device, peer) in enumerate(peers.items(), 1):
+            ip("link", "add", device, "netns", self.gateway, "type", "veth", "peer", "name", device, "netns", peer)
+            for host, namespace in enumerate((self.gateway, peer), 1):
+                ip("-n", namespace, "address", "add", f"{at(net, host)}/{bits}", "dev", device, "nodad")
+                ip("-n", namespace, "link", "set", device, "up")
+            ip("-n", peer, "route", "add", "default", "via", at(net, 1))
+
+    def iptables(self, *commands):
+        for command in commands:
+            done = inside(self.gateway, "iptables" if self.version == 4 else "ip6tables", *command.split())
+            assert done.returncode == 0, done.stderr
+
+    def publish(self, protocol, ports, inner):
+        """Add rules in Docker's layout, with its default-deny forward chain."""
+        host = self.inner if self.version == 4 else f"[{self.inner}]"
+        self.iptables(
+            "-t nat -N DOCKER",
+            "-t nat -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER",
+            f"-t nat -A DOCKER ! -i docker0 -p {protocol} --dport {ports} -j DNAT --to-destination {host}:{inner}",
+            "-P FORWARD DROP",
+            f"-A FORWARD -d {self.inner} -o docker0 -p {protocol} --dport 80:81 -j ACCEPT",
+            "-A FORWARD -i docker0 -j ACCEPT",
+        )
+
+    def socket(self, namespace, kind, protocol=0):
+        with entered(namespace):
+            made = self.enter_context(socket.socket(self.family, kind, protocol))
+        made.settimeout(10)
+        return made
+
+    def source_seen(self, protocol, port, namespace, address, listening):
+        """Exchange data between the client and a server on `listening`; return the address that the server sees."""
+        kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
+        server, client = self.socket(namespace, kind), self.socket(self.client, kind)
+        server.bind((address, listening))
+        if protocol == "tcp":
+            server.listen()
+        client.connect((self.pool, port))
+        client.send(bytes(3000 if protocol == "udp" else 1))  # fragmented, so its checksum is really verified
+        if protocol == "tcp":
+            server, source = server.accept()
+            self.enter_context(server).send(b"reply")
+        else:
+            source = server.recvfrom(4096)[1]
+            server.sendto(b"reply", source)
+        assert client.recv(99) == b"reply"
+        return source[0]
+
+
+@pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
+def site(request, make_namespace):
+    with Site(make_namespace, request.param) as made:
+        yield made
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+async def test_a_published_port_and_a_local_socket_both_see_the_client(site, protocol):
+    forwards = (
+        Forward(site.pool, protocol, 8443, 8444, site.lan, 8090),
+        Forward(site.pool, protocol, 7000, 7000, site.lan, 7000),
+        Forward(site.pool, protocol, 53, 53, site.lan, 5353),
+    )
+    assert await Nft(site.gateway).ensure(forward_rules(forwards, forwards))
+    site.publish(protocol, 8091, 80)
+    assert site.source_seen(protocol, 8444, site.container, site.inner, 80) == site.source
+    for port, listening in ((8443, 8090), (7000, 7000), (53, 5353)):
+        assert site.source_seen(protocol, port, site.gateway, site.lan, listening) == site.source
+
+
+@pytest.mark.parametrize("published", [False, True], ids=["local", "container"])
+@pytest.mark.parametrize("site", [4], indirect=True)
+async def test_a_datagram_without_a_checksum_stays_valid(site, published):
+    forwards = (Forward(site.pool, "udp", 53, 53, site.lan, 5353),)
+    await Nft(site.gateway).apply(forward_rules(forwards, forwards))
+    if published:
+        site.publish("udp", 5353, 80)
+    server = site.socket(site.container if published else site.gateway, socket.SOCK_DGRAM)
+    server.bind(("", 80 if published else 5353))
+    raw = site.socket(site.client, socket.SOCK_RAW, socket.IPPROTO_UDP)
+    raw.sendto(struct.pack("!HHHH", 40000, 53, 13, 0) + b"hello", (site.pool, 0))
+    assert server.recv(99) == b"hello"
+
+
+async def test_a_closed_input_chain_is_no_fault_of_a_published_port(site):
+    async def faults():
+        forward = Forward(site.pool, "tcp", 443, 443, site.lan, 8090)
+        prefixes = {f"{site.pool}/{ip_address(site.pool).max_prefixlen}": ""}
+        layout = Layout("bgplb-", {"bgplb-e0": 1}, prefixes, forwards=(forward,), own=frozenset({site.lan}))
+        firewall = Firewall(await Handshakes(site.gateway).listing())
+        return [x.detail for x in filters.on_gateway(firewall, layout, site.version, forwards=False) if x.certain]
+
+    site.iptables("-P INPUT DROP")
+    assert "chain INPUT" in (await faults())[0]
+    site.publish("tcp", 8090, 80)
+    assert await faults() == []
+    site.iptables("-F FORWARD")
+    assert "chain FORWARD" in (await faults())[0]
+
+
+async def test_a_published_range_is_used_only_at_its_own_port_numbers(site):
+    same, shifted = (Forward(site.pool, "tcp", port, port, site.lan, 9001) for port in (9001, 80))
+    ranges = PublishedRanges("bgplb-", site.gateway)
+    site.publish("tcp", "9000:9001", "80-81/9000")
+    await ranges.refresh([same, shifted])
+    assert (ranges.excluded, [x.kind for x in ranges.faults]) == ({shifted}, ["published-range"])
+    await Nft(site.gateway).apply(forward_rules([same, shifted], [same]))
+    assert site.source_seen("tcp", 9001, site.container, site.inner, 81) == site.source
+
+    site.iptables("-t nat -F DOCKER")
+    await ranges.refresh([same, shifted])
+    assert (ranges.excluded, ranges.faults) == ({shifted}, ()), "the container may start again"
+    site.iptables("-t nat -A DOCKER -p tcp --dport 9001 -j REDIRECT --to-ports 81")
+    await ranges.refresh([same, shifted])
+    assert not ranges.excluded
