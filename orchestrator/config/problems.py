@@ -1,7 +1,7 @@
 """Validation errors in configuration files and manifests: one line each, with the allowed values."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
@@ -9,11 +9,13 @@ from typing import Any, Union, get_args, get_origin
 from pydantic import BaseModel, Field, ValidationError
 from pydantic.fields import FieldInfo
 
-from orchestrator.config.yaml_text import Ambiguous, escaped
+from orchestrator.config.yaml_text import Ambiguous, escaped, is_ipv6
 
 NO_VALUE = object()
 """Stands for a value that was not given at all, which is not the same as `null`."""
 
+MAX_PROBLEMS = 40
+"""Errors that are listed; the rest are counted."""
 
 SENTENCES = ("host bits are set", "unknown field", "ambiguous")
 """Messages that start like this are printed as they are; all others follow "must be"."""
@@ -35,12 +37,19 @@ class Problem:
         return escaped(": ".join(part for part in (self.file, self.object, self.field, self.value, text) if part))
 
 
+def capped(problems: Sequence[Problem]) -> tuple[Problem, ...]:
+    """Return the first MAX_PROBLEMS errors, and one more that counts the rest. A capped list is returned unchanged."""
+    if len(problems) <= MAX_PROBLEMS + 1:
+        return tuple(problems)
+    return (*problems[:MAX_PROBLEMS], Problem("", "", "", "", f"and {len(problems) - MAX_PROBLEMS} more errors"))
+
+
 class ConfigError(Exception):
-    """Raised for an invalid configuration. `problems` lists all its errors, and the message has one line for each."""
+    """Raised for an invalid configuration. `problems` has all its errors, and the message those that `capped` keeps."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = tuple(problems)
-        super().__init__("\n".join(str(problem) for problem in self.problems))
+        super().__init__("\n".join(str(problem) for problem in capped(self.problems)))
 
 
 class Relations(ValueError):
@@ -114,8 +123,17 @@ def field_names(model: type[BaseModel]) -> tuple[str, ...]:
     return tuple(field.alias or name for name, field in model.model_fields.items())
 
 
-def problems_of(error: ValidationError, model: type[BaseModel], file: str, obj: str = "") -> list[Problem]:
-    """Convert a pydantic ValidationError to a list of errors that each name the file, field and allowed values."""
+def problems_of(
+    error: ValidationError,
+    model: type[BaseModel],
+    file: str,
+    obj: str = "",
+    hint: Callable[[tuple[int | str, ...], Any], str] = lambda _loc, _value: "",
+) -> list[Problem]:
+    """Convert a pydantic ValidationError to a list of errors that each name the file, field and allowed values.
+
+    `hint` returns text to append for a field path and its invalid value.
+    """
     found: list[Problem] = []
     details = error.errors(include_url=False)
     for detail in details:
@@ -144,7 +162,7 @@ def problems_of(error: ValidationError, model: type[BaseModel], file: str, obj: 
         else:
             value, allowed = detail["input"], _typed(detail["type"], allowed_of(field) or detail["msg"])
             allowed += type_hint(detail["type"], value)
-        found.append(Problem(file, obj, path_text(loc), _shown(loc, value), allowed))
+        found.append(Problem(file, obj, path_text(loc), _shown(loc, value), allowed + hint(loc, value)))
     return found
 
 
@@ -186,6 +204,8 @@ def type_hint(kind: str, value: Any) -> str:
             return "; YAML reads yes, no, on, off, true and false as booleans, so quote it"
         case "string_type", int() | float():
             return "; YAML reads it as a number, so quote it"
+        case "string_type", dict() if len(value) == 1 and is_ipv6(address := f"{next(iter(value))}:"):
+            return f'; YAML reads the final colon as that of a key, so quote it: "{address}"'
     return ""
 
 

@@ -32,7 +32,7 @@ def _listen_address(text: str) -> str:
     except ValueError:
         address = None
     if address is None or (address.version == 6) != host.startswith("[") or not port.isascii() or not port.isdigit():
-        raise ValueError("ADDRESS:PORT, such as 127.0.0.1:9177 or [::1]:9177")
+        raise ValueError('ADDRESS:PORT, such as 127.0.0.1:9177 or "[::1]:9177"')
     if int(port) > 65535:
         raise ValueError("a port of 0 to 65535, where 0 lets the kernel choose")
     return text

@@ -4,9 +4,11 @@ import codecs
 import json
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
+from ipaddress import IPv6Address
 from typing import Any
 
 import yaml
@@ -25,6 +27,11 @@ _PASTE_ERRORS = (
     (re.compile("```"), "a Markdown code fence"),
     (re.compile(r"\s*//"), "a // comment, which neither YAML nor JSON allows"),
 )
+_UNQUOTED_IPV6 = re.compile(
+    r"""(?:^|[\s,{\[])((?:\[(?P<host>[0-9A-Fa-f:.]+)\]:[0-9]+)|(?P<open>[0-9A-Fa-f:]*::))(?=[\s,}\]]|$)"""
+)
+"""[ADDRESS]:PORT, which YAML reads as a list, or an address that ends with a colon, which it reads as a key."""
+_LIST_ITEM = re.compile(r"\s*-(?!-)")
 _JSON_SPACE = re.compile(r"[ \t\r\n]*")
 
 
@@ -72,29 +79,53 @@ def decode(data: bytes, errors: str = "strict") -> str:
 
 
 def documents(
-    data: bytes, *, keep_ambiguous: bool = False, yes_no: bool = True, max_bytes: int = MAX_BYTES
+    data: bytes,
+    *,
+    keep_ambiguous: bool = False,
+    yes_no: bool = True,
+    max_bytes: int = MAX_BYTES,
+    until: Callable[[Document], bool] | None = None,
 ) -> list[Document]:
     """Parse all non-empty documents of a YAML or JSON file. Keys and dates are strings. Raises YamlError.
 
     With `keep_ambiguous`, an ambiguous scalar becomes an `Ambiguous` instead of an error. Validation can then name its
     field, and it is harmless in an object that is skipped. Without `yes_no`, yes, no, on and off are strings.
+    Parsing ends with the first document for which `until` is true.
     """
     if len(data) > max_bytes:
         raise YamlError(1, f"the file is larger than {max_bytes} bytes; split it")
     text = decode(data)
     if text.lstrip().startswith("{"):
         with suppress(ValueError, RecursionError):  # YAML in flow style, or an error that the YAML parser locates
-            return list(_json_documents(text))
+            return _up_to(list(_json_documents(text)), until)
     if control := yaml.reader.Reader.NON_PRINTABLE.search(text):
         raise YamlError(text.count("\n", 0, control.start()) + 1, f"not valid YAML: control character {control[0]}")
     try:
-        return list(_Builder(text, keep_ambiguous, yes_no).documents())
+        return _up_to(_Builder(text, keep_ambiguous, yes_no).documents(), until)
     except yaml.MarkedYAMLError as error:
         raise _syntax_error(error, text) from error
     except (yaml.YAMLError, ValueError) as error:
         raise YamlError(1, f"not valid YAML: {error}") from error
     except RecursionError as error:
         raise YamlError(1, "nested too deeply") from error
+
+
+def _up_to(found: Iterable[Document], until: Callable[[Document], bool] | None) -> list[Document]:
+    taken = []
+    for document in found:
+        taken.append(document)
+        if until is not None and until(document):
+            break
+    return taken
+
+
+def is_ipv6(text: str) -> bool:
+    """Return whether `text` is an IPv6 address."""
+    try:
+        IPv6Address(text)
+    except ValueError:
+        return False
+    return True
 
 
 def _syntax_error(error: yaml.MarkedYAMLError, text: str) -> YamlError:
@@ -104,6 +135,8 @@ def _syntax_error(error: yaml.MarkedYAMLError, text: str) -> YamlError:
     cause = error.problem or error.context
     if re.match(r"[ -]*\t", line) and "flow" not in (error.context or ""):
         cause = "the line is indented with a tab; use spaces"
+    elif (bare := _UNQUOTED_IPV6.search(line.partition(" #")[0][:500])) and is_ipv6(bare["host"] or bare["open"]):
+        cause = f'{cause}; put the IPv6 address in quotes: "{bare[1]}"'
     else:
         # The parser notices these only on a later line.
         for number, earlier in enumerate(text.splitlines()[: index + 1]):
@@ -141,7 +174,8 @@ class _Builder:
     """Turns PyYAML's node graph into plain values, with limits on nesting and alias expansion."""
 
     def __init__(self, text: str, keep_ambiguous: bool, yes_no: bool) -> None:
-        self._loader = _Loader(text)
+        self._text, self._loader = text, _Loader(text)
+        self._in_annotations = False
         self._keep_ambiguous, self._yes_no = keep_ambiguous, yes_no
         self._budget = len(text) + MAX_ALIAS_NODES
 
@@ -161,8 +195,8 @@ class _Builder:
         if depth > MAX_DEPTH:
             raise _error(node, "nested too deeply, or an alias refers to itself")
         match node, node.tag.removeprefix(_TAG):
-            case yaml.ScalarNode(), "str" | "timestamp" | "value" | "merge":
-                return node.value
+            case yaml.ScalarNode() as scalar, "str" | "timestamp" | "value" | "merge":
+                return self._string(scalar) if " -" in scalar.value else scalar.value
             case yaml.ScalarNode(), "int" | "float" | "bool" | "null" | "binary" as tag:
                 return self._scalar(node, tag)
             case yaml.SequenceNode(), "seq":
@@ -171,6 +205,22 @@ class _Builder:
                 return self._mapping(node, depth + 1)
         raise _error(node, f"the tag {node.tag.replace(_TAG, '!!'):.60} is not supported here; remove it")
 
+    @cached_property
+    def _lines(self) -> list[str]:
+        return self._text.splitlines()
+
+    def _string(self, node: yaml.ScalarNode) -> str | Ambiguous:
+        """Return a string, unless YAML has folded a misindented list item into it: two addresses would become a range.
+
+        Annotations are exempt: they are free text, which kubectl wraps at any space.
+        """
+        if not node.style and not self._in_annotations:
+            for index in range(node.start_mark.line + 1, node.end_mark.line + 1):
+                if _LIST_ITEM.match(self._lines[index]):
+                    cause = f"line {index + 1} looks like a list item, but YAML joins it to the line above"
+                    return self._ambiguous(node, f"{cause}; align the dashes")
+        return str(node.value)
+
     def _mapping(self, node: yaml.Node, depth: int) -> dict[str, Any]:
         own: dict[str, Any] = {}
         merged: dict[str, Any] = {}
@@ -178,8 +228,13 @@ class _Builder:
             if not isinstance(key, yaml.ScalarNode) or not key.tag.startswith(_TAG):
                 raise _error(key, "a key must be a plain word; is this a template that was not rendered?")
             if key.value in own:
-                raise _error(key, f"the key '{key.value:.60}' is given twice")
+                separate = depth == 1 and key.value in ("apiVersion", "kind")
+                hint = "; separate objects with a line '---'" if separate else ""
+                raise _error(key, f"the key '{key.value:.60}' is given twice{hint}")
+            outer = self._in_annotations
+            self._in_annotations = outer or key.value == "annotations"
             value = self._value(item, depth)
+            self._in_annotations = outer
             if key.tag != f"{_TAG}merge":
                 own[key.value] = value
                 continue

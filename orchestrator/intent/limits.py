@@ -2,9 +2,12 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from orchestrator.intent.manifests import EIPPool, Object
-from orchestrator.intent.rules import Broken, named
+from orchestrator.intent.objects import name_of
+from orchestrator.intent.pools import MAX_PREFIXES
+from orchestrator.intent.rules import Broken
 
 MAX_POOLS = 15_000
 """Pools per installation. With full histories, more would leave etcd's default quota no room for failovers."""
@@ -14,19 +17,37 @@ MAX_FILE_BYTES = 16 << 20
 """The size of a manifest file: MAX_POOLS pools of 1 KiB, as kubectl exports them."""
 
 
+class Quota:
+    """Counts pools and their prefixes against the limits."""
+
+    def __init__(self) -> None:
+        self._pools, self._prefixes = 0, Counter[str]()
+
+    def take(self, name: str, group: str, prefixes: int) -> Broken | None:
+        """Count a pool of the EdgeGateway `group`, or return the violation if it does not fit."""
+        if self._pools == MAX_POOLS:
+            text = f"at most {MAX_POOLS} pools in an installation; put addresses that may move together into one pool"
+            return Broken(("EIPPool", name), "metadata.name", name, text)
+        if self._prefixes[group] + prefixes > MAX_GROUP_PREFIXES:
+            text = f"an EdgeGateway whose pools have at most {MAX_GROUP_PREFIXES} prefixes, including this pool's"
+            return Broken(("EIPPool", name), "spec.gatewayRef", group, f"{text} {prefixes}")
+        self._pools += 1
+        self._prefixes[group] += prefixes
+        return None
+
+    def take_unvalidated(self, manifest: Any) -> Broken | None:
+        """Like `take` for any parsed document, before the costly validation. A range counts as only one prefix."""
+        match manifest:
+            case {"kind": "EIPPool", "spec": {"gatewayRef": str(group), "addresses": list(addresses)}}:
+                return self.take(name_of(manifest), group, min(len(addresses), MAX_PREFIXES))
+            case {"kind": "EIPPool"}:
+                return self.take(name_of(manifest), "", 0)
+        return None
+
+
 def exceeded(objects: Iterable[Object]) -> Iterator[Broken]:
     """Yield a violation for each pool that does not fit beside the older ones. `objects` are given oldest first."""
-    pools, prefixes = 0, Counter[str]()
-    for pool in objects:
-        if not isinstance(pool, EIPPool):
-            continue
-        group, own = pool.spec.gateway_ref, len(pool.spec.prefixes)
-        if pools == MAX_POOLS:
-            text = f"at most {MAX_POOLS} pools in an installation; put addresses that may move together into one pool"
-            yield Broken(named(pool), "metadata.name", pool.metadata.name, text)
-        elif prefixes[group] + own > MAX_GROUP_PREFIXES:
-            text = f"an EdgeGateway whose pools have at most {MAX_GROUP_PREFIXES} prefixes, including this pool's {own}"
-            yield Broken(named(pool), "spec.gatewayRef", group, text)
-        else:
-            pools += 1
-            prefixes[group] += own
+    quota = Quota()
+    for pool in (each for each in objects if isinstance(each, EIPPool)):
+        if violation := quota.take(pool.metadata.name, pool.spec.gateway_ref, len(pool.spec.prefixes)):
+            yield violation

@@ -7,6 +7,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from hashlib import sha256
 from itertools import islice
 from pathlib import PurePath
@@ -16,9 +17,10 @@ import msgspec
 from pydantic import ValidationError
 
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, NetworkGatewaySpec, PoolSpec
-from orchestrator.config.problems import NO_VALUE, Problem, path_text, problems_of, quoted, steps
+from orchestrator.config.problems import NO_VALUE, Problem, capped, path_text, problems_of, quoted, steps
 from orchestrator.config.yaml_text import Document, YamlError, documents, escaped
 from orchestrator.intent import limits, rules
+from orchestrator.intent.hints import hint
 from orchestrator.intent.manifests import (
     API_VERSION,
     KINDS,
@@ -112,6 +114,17 @@ class _Reading:
     skipped: list[Skipped] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     parsed: dict[str, tuple[bytes, list[Document]]] = field(default_factory=dict)
+    quota: limits.Quota = field(default_factory=limits.Quota)
+    excess: Problem | None = None
+    """The error of the first pool beyond a limit. Nothing more is read then."""
+
+    def is_full(self, file: str, document: Document) -> bool:
+        """Count the pools of a parsed document, and return whether one of them exceeds a limit."""
+        for each in unpacked([document]):
+            if violation := self.quota.take_unvalidated(each.value):
+                self.excess = violation.problem({violation.who: file})
+                return True
+        return False
 
     def refuse(self, file: str, obj: str, path: str, value: Any, allowed: str) -> None:
         """Record a validation error for a manifest field. `path` indexes lists from 0, as in `spec.edges.0.name`."""
@@ -126,7 +139,7 @@ def read_intent(
     skipped: Iterable[Skipped] = (),
     cache: ParseCache | None = None,
 ) -> Intent:
-    """Parse a folder's manifests (file name to content) and return the desired state, or all errors in `problems`.
+    """Parse a folder's manifests (file name to content) and return the desired state, or the errors in `problems`.
 
     `folder` is used in messages. BFD detection must be faster than `lease_ttl_ms`, the orchestrator's lease. `skipped`
     are the folder's files that are not applied. `cache` is updated in place.
@@ -135,14 +148,14 @@ def read_intent(
     cache.files = {file: found for file, found in cache.files.items() if file in files}
     reading = _Reading(skipped=list(skipped), before=cache.objects, parsed=cache.files)
     json_files = {file: data for file, data in sorted(files.items()) if file.endswith(".json")}
-    for file in sorted(files.keys() - json_files.keys()):
-        _read_file(reading, file, files[file])
+    _read_files(reading, {file: files[file] for file in sorted(files.keys() - json_files.keys())})
     unused = _unused_json(reading, json_files, lease_ttl_ms)
-    for file, data in json_files.items():
-        if file in unused:
-            reading.skipped.append(Skipped(file, unused[file], objects_in(data)))
-        else:
-            _read_file(reading, file, data)
+    reading.skipped += [
+        Skipped(file, unused[file], objects_in(data)) for file, data in json_files.items() if file in unused
+    ]
+    _read_files(reading, {file: data for file, data in json_files.items() if file not in unused})
+    if reading.excess:
+        return Intent(problems=(reading.excess,))
     if not reading.objects and not reading.problems:
         what = "bgplb object" if files else "*.yaml, *.yml or *.json file"
         reading.refuse(folder, "", "", NO_VALUE, f"holds no {what}; an empty folder deletes nothing")
@@ -154,7 +167,7 @@ def read_intent(
 def read_single(file: str, data: bytes, lease_ttl_ms: int = 3000) -> Intent:
     """Parse one manifest file into a desired state. A reference to an object outside it is a note, not an error."""
     reading = _Reading()
-    _read_file(reading, file, data)
+    _read_files(reading, {file: data})
     if not reading.objects and not reading.problems:
         reading.refuse(file, "", "", NO_VALUE, "holds no bgplb object")
     for violation in _violations([reading], lease_ttl_ms):
@@ -167,7 +180,7 @@ def read_single(file: str, data: bytes, lease_ttl_ms: int = 3000) -> Intent:
 
 
 def _result(reading: _Reading) -> Intent:
-    intent = Intent(problems=tuple(reading.problems)) if reading.problems else _accepted(reading.objects)
+    intent = Intent(problems=capped(reading.problems)) if reading.problems else _accepted(reading.objects)
     notes = sorted((*reading.notes, *(f"{each.file}: skipped: {each.reason}" for each in reading.skipped)))
     return replace(intent, origins=reading.origins, skipped=tuple(reading.skipped), notes=tuple(map(escaped, notes)))
 
@@ -192,7 +205,7 @@ def _unused_json(from_yaml: _Reading, files: Mapping[str, bytes], lease_ttl_ms: 
         return unused
     readings = {file: _Reading() for file in files if file not in unused}
     for file, reading in readings.items():
-        _read_file(reading, file, files[file])
+        _read_files(reading, {file: files[file]})
         if repeated := reading.seen.keys() & from_yaml.seen.keys():
             unused[file] = f"{min(repeated)} is read from {from_yaml.seen[min(repeated)]}"
         elif reading.problems:
@@ -239,7 +252,13 @@ def read_objects(
     excess = {broken.who: (broken.problem(reading.origins),) for broken in limits.exceeded(admitted.objects)}
     refused |= excess
     fitting = (obj for obj in admitted.objects if rules.named(obj) not in excess)
-    return replace(_accepted(fitting), refused={who: found for who, found in refused.items() if found})
+    return replace(
+        _accepted(fitting), refused={who: _capped_for(who, found) for who, found in refused.items() if found}
+    )
+
+
+def _capped_for(who: Named, problems: Sequence[Problem]) -> tuple[Problem, ...]:
+    return tuple(replace(each, object="/".join(who)) for each in capped(problems))
 
 
 def _accepted(objects: Iterable[Object]) -> Intent:
@@ -255,15 +274,38 @@ def _accepted(objects: Iterable[Object]) -> Intent:
     )
 
 
-def _read_file(reading: _Reading, file: str, data: bytes) -> None:
+def _read_files(reading: _Reading, files: Mapping[str, bytes]) -> None:
+    """Parse all files and then validate their objects, unless they exceed a limit: validation takes far longer."""
+    parsed: dict[str, list[Document] | YamlError] = {}
+    for file, data in files.items():
+        if reading.excess is None:
+            parsed[file] = _parse(reading, file, data)
+    if reading.excess is not None:
+        reading.problems.append(reading.excess)
+        return
+    for file, found in parsed.items():
+        if isinstance(found, YamlError):
+            reading.refuse(f"{file}:{found.line}", "", "", NO_VALUE, found.what)
+        else:
+            _read_documents(reading, file, found)
+
+
+def _parse(reading: _Reading, file: str, data: bytes) -> list[Document] | YamlError:
+    """Return a file's documents or syntax error, and count its pools. Stops at the first pool beyond a limit."""
+    is_full = partial(reading.is_full, file)
     before, found = reading.parsed.get(file, (None, []))
-    if before != data:
-        try:
-            found = list(unpacked(documents(data, keep_ambiguous=True, max_bytes=limits.MAX_FILE_BYTES)))
-        except YamlError as error:
-            reading.refuse(f"{file}:{error.line}", "", "", NO_VALUE, error.what)
-            return
+    if before == data:
+        return [] if any(map(is_full, found)) else found
+    try:
+        found = list(unpacked(documents(data, keep_ambiguous=True, max_bytes=limits.MAX_FILE_BYTES, until=is_full)))
+    except YamlError as error:
+        return error
+    if reading.excess is None:
         reading.parsed[file] = data, found
+    return found
+
+
+def _read_documents(reading: _Reading, file: str, found: Sequence[Document]) -> None:
     if not found:
         reading.skipped.append(Skipped(file, "holds no object", empty=True))
     for document in found:
@@ -293,8 +335,7 @@ def _read_object(reading: _Reading, file: str, document: Document) -> None:
         return
     model = KINDS.get(kind) if isinstance(kind, str) else None
     if model is None:
-        missing = NO_VALUE if kind is NO_VALUE else kind
-        reading.refuse(where, "", "kind", missing, f"one of {', '.join(KINDS)} ({API_VERSION})")
+        reading.problems.append(Problem(where, "", "kind", quoted(kind), f"one of {', '.join(KINDS)} ({API_VERSION})"))
         return
     obj = f"{kind}/{name}"
     if obj in reading.seen:
@@ -308,7 +349,7 @@ def _read_object(reading: _Reading, file: str, document: Document) -> None:
         try:
             parsed = model.model_validate(value)
         except ValidationError as error:
-            reading.problems += problems_of(error, model, file, obj)
+            reading.problems += problems_of(error, model, file, obj, hint)
             return
         reading.before[obj] = value, parsed
     if isinstance(parsed, EdgeGateway) and parsed.spec.gateways is None:

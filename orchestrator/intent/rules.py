@@ -1,10 +1,16 @@
-"""Validates manifest objects against each other. When two objects conflict, the newer one is rejected."""
+"""Validates manifest objects against each other. When two objects conflict, the newer one is rejected.
 
+Each rule reports only the first conflict of a field, so that time and errors grow linearly with the objects.
+"""
+
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import itemgetter
 
-from fsm.overlap import Span, meet, span
-from fsm.records.forwarding import PortMapping
+from fsm.listing import few
+from fsm.overlap import PrefixIndex, Span, meet, span
 from fsm.types import PROFILES
 from orchestrator.config.problems import Problem, path_text, quoted, steps
 from orchestrator.intent.manifests import EdgeGateway, EIPPool, NamespacedMetadata, NetworkGateway, Object
@@ -42,6 +48,22 @@ class Admitted:
     refused: Mapping[Named, tuple[Broken, ...]] = field(default_factory=dict)
 
 
+class _Claims:
+    """Disjoint ranges of addresses or ports, each with a label and the object that has it."""
+
+    def __init__(self) -> None:
+        self._sorted: list[tuple[Span, str, Object]] = []
+
+    def conflict(self, wanted: Span) -> tuple[str, Object] | None:
+        """Return the label and holder of a claim that overlaps `wanted`, if there is one."""
+        at = bisect_right(self._sorted, wanted, key=itemgetter(0))
+        return next((each[1:] for each in self._sorted[max(at - 1, 0) : at + 1] if meet(each[0], wanted)), None)
+
+    def add(self, wanted: Span, label: str, holder: Object) -> None:
+        """Claim a range that has no conflict."""
+        self._sorted.insert(bisect_right(self._sorted, wanted, key=itemgetter(0)), (wanted, label, holder))
+
+
 def named(obj: Object) -> Named:
     """Return a manifest object's (kind, name). The name of a namespaced object is NAMESPACE.NAME."""
     metadata = obj.metadata
@@ -62,14 +84,15 @@ def admit(objects: Sequence[Object], known: Collection[str], lease_ttl_ms: int) 
     left, refused = list(objects), dict[Named, tuple[Broken, ...]]()
     while found := list(broken(left, known, lease_ttl_ms)):
         going = {each.who for each in found}
-        sure = [each for each in found if each.other not in going]  # ignore conflicts with rejected objects
-        refused |= {who: tuple(each for each in sure if each.who == who) for who in {each.who for each in sure}}
+        for each in found:
+            if each.other not in going:  # ignore conflicts with rejected objects
+                refused[each.who] = (*refused.get(each.who, ()), each)
         left = [obj for obj in left if named(obj) not in refused]
     return Admitted(tuple(left), refused)
 
 
 def broken(objects: Sequence[Object], known: Collection[str], lease_ttl_ms: int) -> Iterator[Broken]:
-    """Yield every conflict, broken reference and timing error among manifest objects, which are given oldest first.
+    """Yield the conflicts, broken references and timing errors among manifest objects, which are given oldest first.
 
     `known` names the EdgeGateways that pools may refer to, including invalid ones. BFD detection must be faster than
     `lease_ttl_ms`, the orchestrator's lease.
@@ -99,7 +122,9 @@ def _egress_gateways(gateways: Sequence[NetworkGateway], pools: Sequence[EIPPool
     It is also an error if the pool is missing or has more than one address per IP version.
     """
     by_name = {pool.metadata.name: pool for pool in pools}
-    for age, gateway in enumerate(gateways):
+    users: dict[str, NetworkGateway] = {}
+    locators, inner = _Claims(), _Claims()
+    for gateway in gateways:
         spec = gateway.spec
         pool = by_name.get(spec.pool_ref)
         addresses = [prefix for _, prefix in pool.spec.prefixes] if pool is not None else []
@@ -107,18 +132,16 @@ def _egress_gateways(gateways: Sequence[NetworkGateway], pools: Sequence[EIPPool
         if not addresses or len(families) < len(addresses):
             text = "the name of an EIPPool with one address, or one of each family, and nothing else"
             yield Broken(named(gateway), "spec.poolRef", spec.pool_ref, text)
-        for older in gateways[:age]:
-            if older.spec.pool_ref == spec.pool_ref:
-                text = f"a pool that {title(older)} has not taken"
-                yield Broken(named(gateway), "spec.poolRef", spec.pool_ref, text, named(older))
-            if meet(span(older.spec.egress_sid), span(spec.egress_sid)):
-                text = f"a prefix that does not overlap {older.spec.egress_sid} of {title(older)}"
-                yield Broken(named(gateway), "spec.egressSID", spec.egress_sid, text, named(older))
-            for index, block in enumerate(spec.inner):
-                for other in older.spec.inner:
-                    if meet(span(block), span(other)):
-                        text = f"a prefix that does not overlap {other} of {title(older)}"
-                        yield Broken(named(gateway), f"spec.inner.{index}", block, text, named(older))
+        if (older := users.setdefault(spec.pool_ref, gateway)) is not gateway:
+            text = f"a pool that {title(older)} has not taken"
+            yield Broken(named(gateway), "spec.poolRef", spec.pool_ref, text, named(older))
+        blocks = [(inner, f"spec.inner.{index}", block) for index, block in enumerate(spec.inner)]
+        for claims, path, prefix in ((locators, "spec.egressSID", spec.egress_sid), *blocks):
+            if other := claims.conflict(span(prefix)):
+                text = f"a prefix that does not overlap {other[0]} of {title(other[1])}"
+                yield Broken(named(gateway), path, prefix, text, named(other[1]))
+            else:
+                claims.add(span(prefix), prefix, gateway)
 
 
 def _egress_failover(objects: Sequence[Object]) -> Iterator[Broken]:
@@ -141,9 +164,9 @@ def _egress_failover(objects: Sequence[Object]) -> Iterator[Broken]:
 
 
 def _references(pools: Sequence[EIPPool], known: Collection[str]) -> Iterator[Broken]:
+    text = f"the name of an EdgeGateway ({few(known, 'there is none')})"
     for pool in pools:
         if pool.spec.gateway_ref not in known:
-            text = f"the name of an EdgeGateway ({', '.join(sorted(known)) or 'there is none'})"
             yield Broken(named(pool), "spec.gatewayRef", pool.spec.gateway_ref, text)
 
 
@@ -164,42 +187,52 @@ def _overlaps(pools: Sequence[EIPPool]) -> Iterator[Broken]:
 
 def _mapped_ports(pools: Sequence[EIPPool]) -> Iterator[Broken]:
     """Yield a violation for each port mapping that claims a port which an older pool maps on the same edges."""
-    taken: dict[str, list[tuple[PortMapping, EIPPool]]] = {}
+    taken: defaultdict[tuple[str, str, str], _Claims] = defaultdict(_Claims)
     for pool in pools:
-        older = taken.setdefault(pool.spec.gateway_ref, [])
-        mappings = [each.record() for each in pool.spec.port_mappings]
-        for index, mapping in enumerate(mappings):
-            for other, holder in older:
-                if mapping.overlaps(other):
-                    text = f"ports that do not overlap {other.label} of {title(holder)}"
-                    yield Broken(named(pool), f"spec.portMappings.{index}.port", str(mapping.port), text, named(holder))
-        older += [(mapping, pool) for mapping in mappings]
+        free = []
+        for index, mapping in enumerate(each.record() for each in pool.spec.port_mappings):
+            claims = taken[pool.spec.gateway_ref, mapping.address, mapping.protocol]
+            ports = mapping.version, mapping.port, mapping.end_port
+            if other := claims.conflict(ports):
+                text = f"ports that do not overlap {other[0]} of {title(other[1])}"
+                yield Broken(named(pool), f"spec.portMappings.{index}.port", str(mapping.port), text, named(other[1]))
+            else:
+                free.append((claims, ports, mapping.label))
+        if len(free) == len(pool.spec.port_mappings):  # a rejected pool takes no port from a later one
+            for claims, ports, label in free:
+                claims.add(ports, label, pool)
 
 
 def _ranges(objects: Sequence[Object]) -> Iterator[Broken]:
-    """Yield a violation for each overlap of an EdgeGateway's tunnel or probe range with a pool's addresses."""
-    for age, group in enumerate(objects):
-        if not isinstance(group, EdgeGateway):
+    """Yield a violation for the newer of an EdgeGateway and a pool with addresses in its tunnel or probe range."""
+    ranges = [
+        (age, group, label, text)
+        for age, group in enumerate(objects)
+        if isinstance(group, EdgeGateway)
+        for label, text in (
+            ("tunnel.ipv4", group.spec.tunnel.ipv4),
+            ("tunnel.ipv6", group.spec.tunnel.ipv6),
+            ("tunnel.probe.ipv4", group.spec.tunnel.probe.ipv4),
+            ("tunnel.probe.ipv6", group.spec.tunnel.probe.ipv6),
+        )
+    ]
+    oldest_group = {text: (age, group, label) for age, group, label, text in reversed(ranges)}
+    oldest_pool: dict[str, tuple[int, EIPPool, str]] = {}
+    index = PrefixIndex({text: {text} for text in oldest_group})
+    for age, pool in enumerate(objects):
+        if not isinstance(pool, EIPPool):
             continue
-        tunnel = group.spec.tunnel
-        ranges = {
-            "tunnel.ipv4": tunnel.ipv4,
-            "tunnel.ipv6": tunnel.ipv6,
-            "tunnel.probe.ipv4": tunnel.probe.ipv4,
-            "tunnel.probe.ipv6": tunnel.probe.ipv6,
-        }
-        for label, text in ranges.items():
-            ours = span(text)
-            for other_age, pool in enumerate(objects):
-                for index, address in pool.spec.prefixes if isinstance(pool, EIPPool) else ():
-                    if not meet(ours, span(address)):
-                        continue
-                    if other_age > age:
-                        allowed = f"a prefix that does not overlap {text}, spec.{label} of {title(group)}"
-                        yield Broken(named(pool), f"spec.addresses.{index}", address, allowed, named(group))
-                    else:
-                        allowed = f"a prefix that does not overlap {address} of {title(pool)}"
-                        yield Broken(named(group), f"spec.{label}", text, allowed, named(pool))
+        for position, address in pool.spec.prefixes:
+            for text in sorted(index.holders(address)):
+                oldest_pool.setdefault(text, (age, pool, address))
+                group_age, group, label = oldest_group[text]
+                if group_age < age:
+                    allowed = f"a prefix that does not overlap {text}, spec.{label} of {title(group)}"
+                    yield Broken(named(pool), f"spec.addresses.{position}", address, allowed, named(group))
+    for age, group, label, text in ranges:
+        if (older := oldest_pool.get(text)) and older[0] < age:
+            allowed = f"a prefix that does not overlap {older[2]} of {title(older[1])}"
+            yield Broken(named(group), f"spec.{label}", text, allowed, named(older[1]))
 
 
 def _members(groups: Sequence[EdgeGateway]) -> Iterator[Broken]:

@@ -192,3 +192,45 @@ def config_errors(data: bytes, role: str) -> list[str]:
     except ConfigError as error:
         return [str(problem) for problem in error.problems]
     return []
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+@pytest.mark.parametrize("second", ["      - 192.0.2.200", "     -192.0.2.200"])
+def test_a_misindented_list_item_does_not_make_a_range(second, newline):
+    text = "# Zürich\n" + POOL.replace("192.0.2.0/26", f"192.0.2.11\n{second}")
+    (error,) = refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": text.replace("\n", newline)})
+    assert "spec.addresses[0]" in error and "line 10 looks like a list item" in error
+
+
+def test_a_misindented_list_item_is_rejected_in_every_file():
+    with pytest.raises(ConfigError, match=r"etcd\.ca: .* line 4 looks like a list item"):
+        parse(b"etcd:\n  endpoints: ['https://10.0.0.1:1']\n  ca: /a\n    - /b\n", model_of("cli"), "cli.yaml")
+    with pytest.raises(YamlError, match="line 2 looks like a list item"):
+        documents(b"- a\n  - b\n")
+
+
+def test_wrapped_text_and_ranges_are_still_read():
+    note = "  annotations:\n    note: as kubectl\n      - which wraps text - prints it\nspec:"
+    text = POOL.replace("spec:", note).replace("192.0.2.0/26", "192.0.2.8 -\n      192.0.2.15")
+    assert read({"a.yaml": EDGE_GATEWAY, "b.yaml": text}).pools[0].addresses == ("192.0.2.8/29",)
+    assert documents(b"a: 'x\n  - y'\nb: >\n  x\n  - y\n")[0].value == {"a": "x - y", "b": "x - y\n"}
+
+
+def forward(fields):
+    return f"{POOL}  forwards: [{{address: 192.0.2.1, protocol: TCP, {fields}}}]\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        (POOL + SERVICE, "separate objects with a line '---'"),
+        ("listen: [::1]:9177\n", 'in quotes: "[::1]:9177"'),
+        ("endpoint: 2001:db8::\n", 'in quotes: "2001:db8::"'),
+        (POOL.replace("192.0.2.0/26", "2001:db8::"), 'quote it: "2001:db8::"'),
+        (forward("port: 80-90"), "port: 80 and endPort: 90"),
+        (forward("port: 80, to: '10.0.0.1:8080'"), "toPort: 8080"),
+        (forward("port: 80, to: gateway"), "leave out to"),
+    ],
+)
+def test_a_common_mistake_gets_its_fix(text, advice):
+    assert advice in refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": text})[0]

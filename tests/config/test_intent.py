@@ -197,7 +197,7 @@ ODD = [
     (
         "no kind",
         "metadata: {name: x}\n",
-        "c.yaml:1: kind: one of EIPPool, EdgeGateway, NetworkGateway, NetworkEgressPolicy (networking",
+        "c.yaml:1: kind: missing: must be one of EIPPool, EdgeGateway, NetworkGateway",
     ),
     ("no object", "- 1\n", "c.yaml:1: value 'a list': must be an object with apiVersion, kind, metadata and spec"),
     ("half a line", SECOND[:-30] + "[", "c.yaml:"),

@@ -6,11 +6,12 @@ from typing import Any
 import pytest
 import yaml
 
+from orchestrator.config.problems import MAX_PROBLEMS
 from orchestrator.config.yaml_text import MAX_BYTES, documents
 from orchestrator.intent import limits, loader
 from orchestrator.intent.folder import read_now
 from orchestrator.intent.loader import ParseCache, read_intent, read_objects
-from orchestrator.intent.manifests import API_VERSION
+from orchestrator.intent.manifests import API_VERSION, EIPPool
 from tests.config.texts import EDGE_GATEWAY
 
 GROUP = yaml.safe_load(EDGE_GATEWAY)
@@ -75,3 +76,29 @@ def test_only_changed_files_are_parsed_again(monkeypatch: pytest.MonkeyPatch) ->
     assert parsed == [changed["pool-2.yaml"]]
     assert cache.files.keys() == changed.keys()
     assert "EIPPool/pool-3" not in cache.objects
+
+
+@pytest.mark.parametrize(("limit", "most"), [("MAX_POOLS", 3), ("MAX_GROUP_PREFIXES", 7)])
+def test_nothing_is_validated_or_parsed_further_beyond_a_limit(monkeypatch, limit, most):
+    text = yaml.safe_dump_all([GROUP, *map(pool, range(1, 6))]).encode()
+    monkeypatch.setattr(limits, limit, most)
+    monkeypatch.setattr(EIPPool, "model_validate", None)
+    cache = ParseCache()
+    for _ in range(2):
+        (problem,) = read_intent({"a.yaml": text + b"---\n{{{", "b.yaml": b"{{{"}, "folder", cache=cache).problems
+        assert str(problem).startswith("a.yaml: EIPPool/pool-4")
+    assert loader.read_single("a.yaml", text).problems == (problem,)
+
+
+def test_each_pool_on_a_taken_port_is_one_error_and_errors_are_capped():
+    pools = [pool(n) for n in range(1, 101)]
+    for each in pools:
+        each["spec"]["portMappings"] = [{"protocol": "TCP", "port": 443, "to": each["spec"]["addresses"][0][:-3]}]
+    *listed, rest = read_intent({"a.yaml": yaml.safe_dump_all([GROUP, *pools]).encode()}, "folder").problems
+    assert [each.object for each in listed] == [f"EIPPool/pool-{n + 2}" for n in range(MAX_PROBLEMS)]
+    assert str(rest) == f"and {99 - MAX_PROBLEMS} more errors"
+
+    pools[0]["spec"] |= {f"field{n}": n for n in range(100)}
+    from_cluster = read_objects([("", each) for each in (GROUP, *pools)])
+    assert [spec.name for spec in from_cluster.pools] == ["pool-2"]
+    assert len(from_cluster.refused["EIPPool", "pool-1"]) == MAX_PROBLEMS + 1

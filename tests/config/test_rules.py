@@ -4,6 +4,7 @@ import ipaddress
 from itertools import combinations
 from typing import Any
 
+import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
@@ -69,3 +70,24 @@ def test_what_is_accepted_never_overlaps_and_the_eldest_stays(blocks: list[tuple
     assert not any(one.overlaps(other) for one, other in combinations(taken, 2))
     assert len(found.pools) + len(found.refused) == len(pools)
     assert not pools or "pool-0" in names(found)
+
+
+@given(st.lists(st.tuples(st.sampled_from(["TCP", "UDP"]), st.integers(1, 30), st.integers(0, 8)), max_size=10))
+def test_a_pool_is_rejected_exactly_if_an_accepted_one_has_one_of_its_ports(ranges):
+    pools, expected, taken = [], [], set()
+    for n, (protocol, first, more) in enumerate(ranges):
+        pools.append(pool(f"p{n}", f"192.0.2.{n}"))
+        mapping = {"protocol": protocol, "port": first, "endPort": first + more, "to": f"192.0.2.{n}"}
+        pools[-1]["spec"]["portMappings"] = [mapping]
+        if taken.isdisjoint(ports := {(protocol, port) for port in range(first, first + more + 1)}):
+            expected.append(f"p{n}")
+            taken |= ports
+    assert names(read(GROUP, *pools)) == expected
+
+
+@pytest.mark.parametrize("prefix", ["10.77.3.4/32", "10.78.0.0/16", "fd77:0:0:5::/64", "fd78::/32"])
+def test_the_newer_of_a_pool_and_a_tunnel_or_probe_range_is_rejected(prefix):
+    inside = pool("inside", prefix)
+    del inside["spec"]["aggregate"]
+    assert set(read(GROUP, inside, pool("web", "192.0.2.0/26")).refused) == {("EIPPool", "inside")}
+    assert set(read(inside, GROUP).refused) == {("EdgeGateway", "edge-gateway")}
