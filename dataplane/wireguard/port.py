@@ -9,6 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+ANY_PORT = 0
+"""As a `listen_port`: move to a free port of the kernel's choice. None keeps the current one."""
+
 
 @dataclass(frozen=True)
 class PeerState:

@@ -151,3 +151,38 @@ async def test_silent_are_also_those_without_a_peer_and_those_that_can_not_be_re
     tunnel.there = False
     assert await silent() == {"bgplb-e0"}
     assert tunnel.done == []
+
+
+class DeadFlow(Tunnel):
+    """A tunnel whose packets get through only from a new source port. `inbound`: the edge's packets still arrive."""
+
+    def __init__(self, clock: Clock, inbound: bool) -> None:
+        super().__init__(clock)
+        self.inbound, self.port_changes = inbound, 0
+        self.handshake_s: float | None = clock.now()
+        self.attempt_s = clock.now()
+
+    async def change_port(self, device: str) -> None:
+        self.port_changes += 1
+
+    async def read(self, name: str) -> DeviceState:
+        if self.port_changes:
+            self.heard, self.handshake_s = self.heard + 100, self.clock.now() // 120
+        elif self.begun:
+            self.handshake_s = None
+        if self.inbound and (self.handshake_s is not None or self.clock.now() - self.attempt_s >= 5):
+            self.heard, self.attempt_s = self.heard + 148, self.clock.now()
+        return DeviceState(51820, {"edge": PeerState(frozenset(), None, self.handshake_s, self.heard, 0)})
+
+
+@pytest.mark.parametrize(("inbound", "session", "within_s"), [(False, True, 5), (True, True, 151), (True, False, 10)])
+async def test_a_dead_flow_is_replaced_by_one_from_a_new_port(clock, inbound, session, within_s) -> None:
+    tunnel = DeadFlow(clock, inbound)
+    tunnel.handshake_s = tunnel.handshake_s if session else None
+    reviver = Reviver(tunnel, clock, tunnel.change_port)
+    await looks(reviver, clock, 4)
+    assert tunnel.port_changes == 0, "a short outage keeps the port"
+    await looks(reviver, clock, within_s - 4)
+    assert tunnel.port_changes == 1
+    await looks(reviver, clock, 600)
+    assert tunnel.port_changes == 1, "a working tunnel keeps the port"

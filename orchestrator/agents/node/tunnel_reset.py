@@ -4,9 +4,12 @@ A rebooted edge has lost its sessions, and cannot rely on reaching a gateway beh
 handshake only after 15 s without a reply (KEEPALIVE_TIMEOUT + REKEY_TIMEOUT). Removing and re-adding the peer starts
 one at once, but discards the session and any handshake in flight. So resets back off until they outlast the round
 trip of a congested path. On a healthy tunnel the edge's probes and BFD arrive several times a second.
+
+A NAT router or firewall on the path may hold a dead entry for the tunnel's flow, which the handshakes themselves keep
+from expiring. So once the first resets have not helped, each comes from a new source port.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from dataplane.errors import DataplaneError
@@ -24,6 +27,8 @@ OFTEN_S = 4.5
 """Silence after which the interval becomes SELDOM_S."""
 SELDOM_S = 2.5
 """Enough for 300 ms plus a one-second queue each way. Also the longest that a rebooted edge waits for a handshake."""
+REKEY_OVERDUE_S = 150.0
+"""WireGuard renews a session every 120 s. A tunnel that receives but cannot do that works in one direction only."""
 
 
 @dataclass(slots=True)
@@ -57,8 +62,13 @@ class _Addresses:
 class Reviver:
     """Polls each tunnel's receive counter and resets the tunnels that stay silent."""
 
-    def __init__(self, wireguard: WireGuard, clock: Clock) -> None:
-        self._wireguard, self._clock = wireguard, clock
+    def __init__(
+        self, wireguard: WireGuard, clock: Clock, change_port: Callable[[str], Awaitable[None]] | None = None
+    ) -> None:
+        """`change_port` moves the named interface to a new UDP source port."""
+        self._wireguard, self._clock, self._change_port = wireguard, clock, change_port
+        self._handshake_seen_s: dict[str, float] = {}
+        """When each device's entry in `handshakes` last changed, on `clock`."""
         self._resolver = Resolver(clock)
         self._activity: dict[str, _Activity] = {}
         self._addresses: dict[str, _Addresses] = {}
@@ -80,6 +90,7 @@ class Reviver:
         `peers` maps each WireGuard interface to the updates that recreate its peer.
         """
         self.handshakes = {device: self.handshakes.get(device) for device in peers}
+        self._handshake_seen_s = {device: self._handshake_seen_s.get(device, self._clock.now()) for device in peers}
         self._activity = {device: each for device, each in self._activity.items() if device in peers}
         self._addresses = {device: each for device, each in self._addresses.items() if device in peers}
         self._resolver.retain({updates[0].endpoint for updates in peers.values()})
@@ -103,6 +114,11 @@ class Reviver:
         now = self._clock.now()
         activity = self._observe(device, state, now)
         receiving, due = now - activity.received_s < SILENT_S, now >= activity.reset_at_s
+        handshake_age_s = now - self._handshake_seen_s[device]
+        one_way = state.last_handshake_s is not None and handshake_age_s > REKEY_OVERDUE_S
+        # Without a session, the edge's own handshake attempts may be all that ends each silence.
+        unanswered = state.last_handshake_s is None and handshake_age_s >= OFTEN_S
+        due = due or one_way
         if endpoint is not None and host_name(endpoint) is not None:
             addresses = self._addresses.setdefault(device, _Addresses())
             previous, addresses.resolved = addresses.resolved, self._resolver.poll(endpoint, urgent=not receiving)
@@ -119,7 +135,11 @@ class Reviver:
         if due:
             # In two calls: in one, the peer would keep its session.
             await self._wireguard.update(device, [PeerUpdate(key, remove=True)])
-            await self._wireguard.update(device, [replace(updates[0], endpoint=endpoint), *updates[1:]])
+            try:
+                if self._change_port and (one_way or unanswered or now - activity.received_s >= OFTEN_S):
+                    await self._change_port(device)
+            finally:
+                await self._wireguard.update(device, [replace(updates[0], endpoint=endpoint), *updates[1:]])
             activity.rx_bytes = 0
             activity.reset_at_s = now + (AGAIN_S if now - activity.received_s < OFTEN_S else SELDOM_S)
             activity.resets += 1
@@ -127,7 +147,8 @@ class Reviver:
         return receiving
 
     def _observe(self, device: str, state: PeerState, now: float) -> _Activity:
-        self.handshakes[device] = state.last_handshake_s
+        if self.handshakes[device] != state.last_handshake_s:
+            self.handshakes[device], self._handshake_seen_s[device] = state.last_handshake_s, now
         activity = self._activity.get(device)
         if activity is None or activity.rx_bytes != state.rx_bytes:
             # The first packet after a reset is the handshake response. Data follows a whole round trip later.

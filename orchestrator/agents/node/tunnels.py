@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 
-from dataplane.wireguard.port import PeerState, PeerUpdate, WireGuard
+from dataplane.wireguard.port import ANY_PORT, PeerState, PeerUpdate, WireGuard
 from dataplane.wireguard.resolver import without_name
 from fsm.records import AgentBase, Tunnel
 from orchestrator.agents.node import state as node_state
@@ -23,7 +23,7 @@ class Tunnels:
 
     def __init__(self, shell: Shell, config: NodeAgentConfig, wireguard: WireGuard, kept: Kept[NodeState]) -> None:
         self._shell, self._config, self._wireguard, self._kept = shell, config, wireguard, kept
-        self._reviver = Reviver(wireguard, shell.clock)
+        self._reviver = Reviver(wireguard, shell.clock, self._change_port)
         self.silent: frozenset[str] = frozenset()
         """Edges whose tunnels currently receive nothing."""
 
@@ -51,6 +51,11 @@ class Tunnels:
             state, endpoint = self._kept.state, node_state.endpoint(tunnel)
             if state.endpoints.get(tunnel.name) != endpoint:
                 self._kept.soon(replace(state, endpoints={**state.endpoints, tunnel.name: endpoint}))
+
+    async def _change_port(self, device: str) -> None:
+        if tunnel := self.by_device().get(device):
+            key_file, mtu = self._config.wireguard.private_key_file, self._kept.state.base.mtu
+            await self._wireguard.ensure_device(device, key_file, ANY_PORT, mtu, f"bgplb:{tunnel.name}")
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Periodically reset tunnels that receive nothing, as after an edge reboot. Reports changes of `silent`."""
