@@ -12,7 +12,11 @@ from dataplane.rtnetlink.query import ACK, CREATE, DUMP, EXCLUSIVE, REPLACE, Que
 from dataplane.rtnetlink.wire import RTM_DELNEXTHOP, RTM_GETNEXTHOP, RTM_NEWNEXTHOP, attributes
 
 FIRST_ID = 77_000_001
-"""Far above the ids that the kernel and routing daemons assign, counting from 1."""
+"""Far above the ids that the kernel and routing daemons assign, counting from 1.
+
+It must also stay this high for FRR's zebra, which writes the old value back when a nexthop changes. zebra takes such an
+id for a group, so the kernel rejects its request.
+"""
 
 _NHMSG = struct.Struct("=BBBBI")
 _NUMBER = struct.Struct("=I")
