@@ -127,6 +127,12 @@ class Rule:
     protocol: int = ROUTE_PROTOCOL
     goto: int = 0
     """The priority at which a matching packet continues. `table` is then 0; a rule with neither does nothing."""
+    tcp: bool = False
+    """Whether it matches only TCP."""
+    source_ports: tuple[int, int] | None = None
+    """The first and last source port that it matches."""
+    blackhole: bool = False
+    """Whether it discards what it matches. `table` and `goto` are then 0."""
 
     def __post_init__(self) -> None:
         for name in ("source", "to"):

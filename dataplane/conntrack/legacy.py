@@ -17,6 +17,7 @@ from dataplane.conntrack.channel import Watch
 from dataplane.conntrack.control import GROUP, PORT, PeerStatus, Sharing, Status
 from dataplane.conntrack.replication import Replicator
 from dataplane.conntrack.session import SILENT_S
+from dataplane.host.sockets import set_receive_buffer
 from fsm.ports import Clock
 from fsm.types import SyncState
 
@@ -27,7 +28,7 @@ _HEADER = struct.Struct("!4sBBHI8s")
 _MAGIC, _VERSION = b"bgpc", 1
 _ENTRIES, _KEEPALIVE, _RESYNC_REQUEST, _RESYNC_BEGIN, _RESYNC_DONE = range(5)
 _RECORDS_PER_DATAGRAM, _MAX_BYTES, _MAX_SENDERS = 15, 1400, 255
-_SO_RCVBUFFORCE, _BUFFER_BYTES = 33, 64 << 20
+_BUFFER_BYTES = 64 << 20
 _RETRY_S = 5.0
 
 
@@ -158,7 +159,7 @@ class Legacy:
 def _join(wanted: Sharing) -> socket.socket:
     opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     opened.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, wanted.interface.encode())
-    opened.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    set_receive_buffer(opened, _BUFFER_BYTES)
     member = struct.pack("=4s4si", *map(socket.inet_aton, (GROUP, wanted.address)), 0)
     opened.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, member)
     opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(wanted.address))

@@ -33,13 +33,14 @@ def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Co
 
 
 def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None:
-    """Delete the conntrack entries of unanswered UDP flows that match a DNAT rule but were not translated.
+    """Delete the conntrack entries of unanswered flows that match a DNAT rule but were not translated.
 
-    Such flows began before the rule existed, for example during boot. `own` lists this host's addresses.
+    Such flows began before the rule existed, for example during boot. Their retransmissions would keep the entry
+    alive. `own` lists this host's addresses.
     """
-    if udp := [rule for rule in rules if rule.protocol == "udp"]:
+    if rules:
         unanswered = query.entries(0, _DESTINATION_NAT | wire.SEEN_REPLY)
-        query.delete([flow for flow in unanswered if _target(udp, flow, own)])
+        query.delete([flow for flow in unanswered if _target(rules, flow, own)])
 
 
 def _target(rules: Iterable[PortRule], flow: Connection, own: Collection[str]) -> tuple[str, int] | None:

@@ -12,8 +12,9 @@ from dataplane.conntrack import wire
 from dataplane.conntrack.wire import Connection
 from dataplane.errors import KernelRefused
 from dataplane.host.socket_filter import ALL, IS, LOAD_4, NOTHING, RETURN, attach
+from dataplane.host.sockets import set_receive_buffer
 
-_NETLINK_NETFILTER, _SOL_NETLINK, _ADD_MEMBERSHIP, _SO_RCVBUFFORCE = 12, 270, 1, 33
+_NETLINK_NETFILTER, _SOL_NETLINK, _ADD_MEMBERSHIP = 12, 270, 1
 _EVENT_GROUPS = (1, 2, 3)
 """NFNLGRP_CONNTRACK_NEW, _UPDATE and _DESTROY."""
 _BUFFER_BYTES, _DUMP_BYTES, _MESSAGE_BYTES = 64 << 20, 1 << 16, 4096
@@ -31,7 +32,7 @@ _STATES = ("syn_sent", "syn_recv", "established", "fin_wait", "close_wait", "las
 
 def _open() -> socket.socket:
     opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, _NETLINK_NETFILTER)
-    opened.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    set_receive_buffer(opened, _BUFFER_BYTES)
     opened.bind((0, 0))
     return opened
 

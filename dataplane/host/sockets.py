@@ -1,9 +1,9 @@
-"""Reads the ports that this host listens on, and the source address that it uses towards the internet."""
+"""Reads which ports and source addresses this host uses, reserves ports, and sizes socket buffers."""
 
 import socket
 import struct
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import ExitStack, suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
@@ -15,6 +15,8 @@ REMOTE = {4: "198.51.100.77", 6: "2001:db8:c11e::77"}
 _LISTENING = {"tcp": "0A", "udp": "07"}
 """The states in /proc/net of a listening TCP socket and of an unconnected UDP socket."""
 _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC = 72, 2
+_SO_RCVBUFFORCE = 33
+_EPHEMERAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 class Listener(NamedTuple):
@@ -73,3 +75,39 @@ def default_source(version: int, *, stable: bool = False) -> str:
         if not ip_address(source := str(sock.getsockname()[0])).is_link_local:
             return source
     return ""
+
+
+def set_receive_buffer(sock: socket.socket, size: int) -> None:
+    """Ask for a receive buffer of `size` bytes. In an unprivileged container, `net.core.rmem_max` limits it."""
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, size)
+    except PermissionError:  # it needs CAP_NET_ADMIN in the initial user namespace
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
+
+
+class PortReservations:
+    """Keeps the kernel from giving certain TCP ports to outgoing connections, by binding them without listening.
+
+    A server that sets SO_REUSEADDR, as nearly all do, can still listen on them.
+    """
+
+    def __init__(self) -> None:
+        self._bound: dict[int, socket.socket] = {}
+
+    def ephemeral(self) -> range:
+        """Return the ports from which the kernel chooses, for IPv4 and IPv6."""
+        first, last = map(int, _EPHEMERAL_PORTS.read_text().split())
+        return range(first, last + 1)
+
+    def hold(self, ports: Collection[int]) -> set[int]:
+        """Reserve `ports` and no others. Returns those that are reserved; a port in use is not."""
+        for port in self._bound.keys() - set(ports):
+            self._bound.pop(port).close()
+        for port in set(ports) - self._bound.keys():
+            with suppress(OSError), ExitStack() as on_error:
+                sock = on_error.enter_context(socket.socket())
+                sock.bind(("0.0.0.0", port))
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # only now: it would hide a conflict
+                self._bound[port] = sock
+                on_error.pop_all()
+        return set(self._bound)

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.host.namespace import entered
 from dataplane.host.readable import Readable
+from dataplane.host.sockets import set_receive_buffer
 from dataplane.rtnetlink.wire import (
     GROUPS,
     RTM_GETLINK,
@@ -34,7 +35,6 @@ from dataplane.rtnetlink.wire import (
 
 _SOL_NETLINK = 270
 _NETLINK_ADD_MEMBERSHIP, _NETLINK_GET_STRICT_CHK = 1, 12
-_SO_RCVBUFFORCE = 33
 _BATCH = 8
 _DATAGRAM_BYTES = 1 << 17
 _NETLINK_ROUTE = 0
@@ -153,7 +153,7 @@ class RouteEvents:
                     sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_ROUTE)
                 on_error.callback(sock.close)
                 sock.setblocking(False)
-                sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, self._rcvbuf_bytes)
+                set_receive_buffer(sock, self._rcvbuf_bytes)
                 sock.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
                 sock.bind((0, 0))  # before the memberships: it would clear them
                 for group in GROUPS:

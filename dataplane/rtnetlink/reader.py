@@ -48,6 +48,7 @@ _RTA_NH_ID = 30
 _RTAX_LOCK, _RTAX_MTU = 1, 2
 _FRA_DST, _FRA_SRC, _FRA_IIFNAME, _FRA_GOTO, _FRA_PRIORITY, _FRA_FWMARK = 1, 2, 3, 4, 6, 10
 _FRA_SUPPRESS_PREFIXLEN, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 14, 15, 16, 21
+_FR_ACT_BLACKHOLE, _FRA_IP_PROTO, _FRA_SPORT_RANGE = 6, 22, 23
 _ALL = b"\xff\xff\xff\xff"
 _IFF_UP = 0x1
 _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_INFO_KIND = 3, 4, 18, 20, 1
@@ -254,7 +255,7 @@ def _route_fields(body: bytes, device: str | None) -> dict[str, Any] | None:
 @lru_cache(maxsize=65536)
 def _rule(body: bytes) -> Rule:
     """Parse a policy rule. Cached, since a gateway has one per prefix and rereads them every few seconds."""
-    family, to_length, source_length, _tos, table, _r1, _r2, _action, _flags = RTMSG.unpack_from(body)
+    family, to_length, source_length, _tos, table, _r1, _r2, action, _flags = RTMSG.unpack_from(body)
     found = dict(attributes(body, RTMSG.size))
     source, to = _text(family, found.get(_FRA_SRC)), _text(family, found.get(_FRA_DST))
     return Rule(
@@ -269,6 +270,9 @@ def _rule(body: bytes) -> Rule:
         shortest=_number(length) + 1 if (length := found.get(_FRA_SUPPRESS_PREFIXLEN, _ALL)) != _ALL else 0,
         protocol=found[_FRA_PROTOCOL][0] if _FRA_PROTOCOL in found else 0,
         goto=_number(found[_FRA_GOTO]) if _FRA_GOTO in found else 0,
+        tcp=found.get(_FRA_IP_PROTO) == bytes((socket.IPPROTO_TCP,)),
+        source_ports=struct.unpack("=HH", found[_FRA_SPORT_RANGE]) if _FRA_SPORT_RANGE in found else None,
+        blackhole=action == _FR_ACT_BLACKHOLE,
     )
 
 

@@ -45,6 +45,7 @@ _RTAX_LOCK, _RTAX_MTU = 1, 2
 _FRA_DST, _FRA_SRC, _FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK = 1, 2, 3, 6, 10
 _FRA_SUPPRESS_PREFIXLEN, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 14, 15, 16, 21
 _FR_ACT_TO_TBL, _FR_ACT_GOTO, _FR_ACT_NOP, _FRA_GOTO = 1, 2, 3, 4
+_FR_ACT_BLACKHOLE, _FRA_IP_PROTO, _FRA_SPORT_RANGE = 6, 22, 23
 _HEADER = struct.Struct("=IHHII")
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _RTA_NH_ID = 30
@@ -112,6 +113,7 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
             _, lengths[name], address = _destination(prefix)
             attributes += attribute(kind, address)
     action = _FR_ACT_TO_TBL if rule.table else _FR_ACT_GOTO if rule.goto else _FR_ACT_NOP
+    action = _FR_ACT_BLACKHOLE if rule.blackhole else action
     body = _RTMSG.pack(family, lengths["to"], lengths["source"], 0, 0, 0, 0, action, 0) + attributes
     body += _number(_FRA_GOTO, rule.goto) if rule.goto else b""
     body += _number(_FRA_TABLE, rule.table) + _number(_FRA_PRIORITY, rule.priority)
@@ -120,6 +122,10 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
         body += _number(_FRA_FWMARK, rule.fwmark) + _number(_FRA_FWMASK, rule.fwmask or 0)
     if rule.came_in is not None:
         body += attribute(_FRA_IIFNAME, rule.came_in.encode() + b"\0")
+    if rule.tcp:
+        body += attribute(_FRA_IP_PROTO, bytes((socket.IPPROTO_TCP,)))
+    if rule.source_ports:
+        body += attribute(_FRA_SPORT_RANGE, struct.pack("=HH", *rule.source_ports))
     if rule.shortest:
         body += _number(_FRA_SUPPRESS_PREFIXLEN, rule.shortest - 1)
     kind, flags = (RTM_NEWRULE, _VERBS["add"][1]) if verb == "add" else (RTM_DELRULE, _VERBS["del"][1])

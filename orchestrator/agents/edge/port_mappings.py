@@ -5,12 +5,15 @@ A failover changes nothing here: the DNAT target is a pool address, and only the
 
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_interface, ip_network
 from itertools import pairwise
 
 from dataplane.conntrack.stale import delete_outdated, delete_untranslated
-from dataplane.host.sockets import REMOTE, Listener, default_source, listeners, ports_in_use
+from dataplane.diff import DeleteRule
+from dataplane.errors import DataplaneError
+from dataplane.host.sockets import REMOTE, Listener, PortReservations, default_source, listeners, ports_in_use
 from dataplane.model import KernelState, Route
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
@@ -22,6 +25,7 @@ from fsm.records.forwarding import PortMapping, digest
 from orchestrator.agents.controller import Duty, Wanted
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.reset_guard import ResetGuard
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
 PROXY_NDP = "net.ipv6.conf.all.proxy_ndp"
@@ -65,6 +69,7 @@ class PortMappings(Duty):
         self._config, self._steering, self._shell = config, steering, steering.shell
         self._lookup = RouteLookup()
         self._host = _Host()
+        self._reset_guard = ResetGuard(PortReservations())
         self._digests: dict[str, str] = {}
         self._wanted = Wanted()
         self._active: list[PortMapping] = []
@@ -95,8 +100,10 @@ class PortMappings(Duty):
         extra = {mapping.address for mapping in self._active if mapping.address} - host.own
         prefixes = (ip_network(prefix) for pool in pools.values() if pool.proxy_neighbors for prefix in pool.prefixes)
         self._proxied = extra.union(str(address) for net in prefixes for address in net) - host.own - host.routers
+        reachable = [address for address in host.own if _is_reachable(address, ip_address(address).version)]
         self._wanted = Wanted(
             KernelState(
+                rules=self._reset_guard.rules(self._active, reachable),
                 routes=frozenset(self._routes(extra)),
                 sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
                 nft=mapping_rules(self._active, self._config.wireguard.interface_prefix),
@@ -179,6 +186,10 @@ class PortMappings(Duty):
         return self._faults
 
     async def close(self) -> None:
+        """Remove the reset guard: without an agent nothing restores the DNAT rules, or yields a port to a program."""
+        with suppress(DataplaneError):
+            await self._shell.kernel.netlink.apply([DeleteRule(rule) for rule in self._wanted.kernel.rules])
+        self._reset_guard.close()
         self._lookup.close()
 
 

@@ -1,0 +1,64 @@
+"""Keeps the edge's own TCP stack from resetting the connections of mapped ports.
+
+While the DNAT rules are missing, as for a moment after `nft flush ruleset`, packets to a mapped port of the edge's own
+address are delivered locally and answered with a reset. Policy rules outlive that flush, and deny the reset a route:
+
+    10077  iif lo ipproto tcp goto 10079
+    10078  goto 10099                           forwarded packets skip the list
+    10079  from ADDRESS iif lo ipproto tcp sport PORTS blackhole
+    10099  nop
+
+An nftables table with the `owner` flag would survive the flush too, but a saved `nft list ruleset` that contains one
+cannot be loaded again.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+from itertools import islice
+
+from dataplane.host.sockets import PortReservations
+from dataplane.model import Rule, canonical
+from fsm.records.forwarding import PortMapping
+
+_ENTER, _SKIP, _LIST, _END = 10077, 10078, 10079, 10099
+MOST_RULES = 1024
+"""The kernel scans them for each connection that the edge opens or accepts."""
+MOST_RESERVED = 128
+"""Each reserved port takes a file descriptor."""
+_BEYOND_RULES = 65535
+"""The kernel refuses this port in a rule."""
+
+
+class ResetGuard:
+    """Computes the rules. A port that the kernel may give to an outgoing connection gets one only while reserved."""
+
+    def __init__(self, reservations: PortReservations) -> None:
+        self._reservations = reservations
+
+    def rules(self, mappings: Iterable[PortMapping], own: Collection[str]) -> frozenset[Rule]:
+        """Return the rules for `mappings`. `own` lists the edge's addresses outside its tunnels."""
+        ports: dict[str, set[int]] = {}
+        for mapping in (each for each in mappings if each.protocol == "tcp"):
+            for address in own:
+                if mapping.address in ("", address) and (":" in address) == (mapping.version == 6):
+                    ports.setdefault(address, set()).update(mapping.ports)
+        ephemeral = self._reservations.ephemeral()
+        shared = {port for each in ports.values() for port in each if port in ephemeral}
+        unsafe = shared - self._reservations.hold(sorted(shared)[:MOST_RESERVED]) | {_BEYOND_RULES}
+        every = (rule for address, each in sorted(ports.items()) for rule in _discard(address, each - unsafe))
+        listed = set(islice(every, MOST_RULES))
+        for family in {rule.family for rule in listed}:
+            listed.add(Rule(family, _ENTER, 0, came_in="lo", tcp=True, goto=_LIST))
+            listed |= {Rule(family, _SKIP, 0, goto=_END), Rule(family, _END, 0)}
+        return frozenset(listed)
+
+    def close(self) -> None:
+        """Release the reserved ports."""
+        self._reservations.hold(())
+
+
+def _discard(address: str, ports: set[int]) -> Iterator[Rule]:
+    """Yield one rule for each run of consecutive ports."""
+    rule = Rule(canonical(address)[1], _LIST, 0, source=address, came_in="lo", tcp=True, blackhole=True)
+    firsts, lasts = (sorted(port for port in ports if port + step not in ports) for step in (-1, 1))
+    return (replace(rule, source_ports=run) for run in zip(firsts, lasts, strict=True))
