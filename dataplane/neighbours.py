@@ -1,6 +1,7 @@
 """Sends and receives address announcements on a link: gratuitous ARP and unsolicited neighbour advertisements.
 
-Without one, neighbours send to an address's former holder until their cache entry expires.
+Without one, neighbours send to an address's former holder until their cache entry expires. Probes ask who
+has an address, and change no cache entry for it.
 """
 
 import socket
@@ -17,6 +18,8 @@ from dataplane.probe.icmp import checksum
 _BROADCAST, _ALL_IPV6_NODES = b"\xff" * 6, b"\x33\x33\x00\x00\x00\x01"
 _ARP, _IPV6 = 0x0806, 0x86DD
 _REPLY, _ADVERTISEMENT, _OVERRIDE, _ICMPV6 = 2, 136, 0x2000_0000, 58
+_REQUEST, _SOLICITATION, _SOLICITED = 1, 135, 0x4000_0000
+_NO_ADDRESS, _SOLICITED_NODE = bytes(4), IPv6Address("ff02::1:ff00:0").packed[:13]
 _ICMP6_FILTER = 1
 _ARP_FRAME = struct.Struct("!22x6s4s6x4s")
 """Sender's MAC, sender's address, target address."""
@@ -67,9 +70,17 @@ class Announcer:
     Announcements with the interface's own MAC are ignored.
     """
 
-    def __init__(self, interface: str, on_claim: Callable[[str, str], None]) -> None:
-        """Open raw ARP and ICMPv6 sockets on `interface` and start listening. Raises KernelRefused."""
-        self._interface, self._on_claim = interface, on_claim
+    def __init__(
+        self,
+        interface: str,
+        on_claim: Callable[[str, str], None],
+        on_answer: Callable[[str, str], None] = lambda address, mac: None,
+    ) -> None:
+        """Open raw ARP and ICMPv6 sockets on `interface` and start listening. Raises KernelRefused.
+
+        `on_answer(address, mac)` is called for each answer to `probe`.
+        """
+        self._interface, self._on_claim, self._on_answer = interface, on_claim, on_answer
         try:
             with ExitStack() as stack:
                 self._link = stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
@@ -79,6 +90,7 @@ class Announcer:
                 with suppress(OSError):  # a host without IPv6
                     self._icmp = stack.enter_context(socket.socket(socket.AF_INET6, socket.SOCK_RAW, _ICMPV6))
                     self._icmp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+                    self._icmp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
                     blocked = [0xFFFFFFFF] * 8
                     blocked[_ADVERTISEMENT // 32] ^= 1 << _ADVERTISEMENT % 32
                     self._icmp.setsockopt(_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *blocked))
@@ -98,19 +110,35 @@ class Announcer:
         except OSError as error:
             raise KernelRefused(error.errno or 0, f"announce {address} on {self._interface}") from error
 
+    def probe(self, address: str) -> None:
+        """Ask who has `address`, by an ARP probe (RFC 5227) or a neighbour solicitation. A failure is ignored."""
+        mac, packed = self._link.getsockname()[4], ip_address(address).packed
+        with suppress(OSError, AttributeError):  # the link is down, or has no IPv6
+            if ":" in address:
+                solicitation = struct.pack("!B7x", _SOLICITATION) + packed + b"\x01\x01" + mac
+                group = str(IPv6Address(_SOLICITED_NODE + packed[13:]))
+                self._icmp.sendto(solicitation, socket.MSG_DONTWAIT, (group, 0))
+            else:
+                header = _BROADCAST + mac + struct.pack("!HHHBBH", _ARP, 1, 0x0800, 6, 4, _REQUEST)
+                self._link.send(header + mac + _NO_ADDRESS + bytes(6) + packed)
+
     def _read_arp(self) -> None:
         for mac, sender, target in map(_ARP_FRAME.unpack, _pending(self._link, _ARP_FRAME.size)):
             if sender == target:
-                self._claimed(sender, mac)
+                self._report(self._on_claim, sender, mac)
+            elif target == _NO_ADDRESS:
+                self._report(self._on_answer, sender, mac)
 
     def _read_advertisements(self) -> None:
         for kind, flags, target, mac in map(_ADVERTISEMENT_BODY.unpack, _pending(self._icmp, _ADVERTISEMENT_BODY.size)):
             if (kind, flags) == (_ADVERTISEMENT, _OVERRIDE):
-                self._claimed(target, mac)
+                self._report(self._on_claim, target, mac)
+            elif flags & _SOLICITED:
+                self._report(self._on_answer, target, mac)
 
-    def _claimed(self, address: bytes, mac: bytes) -> None:
+    def _report(self, callback: Callable[[str, str], None], address: bytes, mac: bytes) -> None:
         if mac != self._link.getsockname()[4]:
-            self._on_claim(str(ip_address(address)), mac.hex(":"))
+            callback(str(ip_address(address)), mac.hex(":"))
 
 
 def _pending(source: socket.socket, size: int) -> Iterator[bytes]:

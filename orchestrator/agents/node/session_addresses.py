@@ -25,6 +25,7 @@ from orchestrator.agents.controller import Duty, Wanted
 from orchestrator.agents.node.controller import PoolAnswers
 from orchestrator.agents.node.session_audit import SessionAudit, warning
 from orchestrator.agents.node.session_claim import HOLD_DOWN_S, Claim
+from orchestrator.agents.node.session_conflicts import AddressConflicts
 from orchestrator.agents.node.state import device_name
 from orchestrator.agents.runtime import Shell
 from orchestrator.agents.validation import check_pool
@@ -88,6 +89,11 @@ class SessionAddresses(Duty):
         self._keepalive_s = self._notice_s = self._tick_s = self._clock.now()
         self._conflicts: dict[str, tuple[str, float, float]] = {}
         """Addresses that another host announces although the edge routes here: its MAC, first and last time."""
+        self._lan = AddressConflicts()
+        self._assigned: frozenset[str] = frozenset()
+        """The addresses that DHCP or the administrator has given to this host."""
+        self._taken: dict[str, str] = {}
+        """Session addresses that are not used because another device has them, each with that device."""
         self._faults: tuple[PathFault, ...] = ()
         self._wake, self._in_use = asyncio.Event(), asyncio.Event()
 
@@ -139,9 +145,11 @@ class SessionAddresses(Duty):
 
     async def _read_lan(self) -> None:
         present, lan, first = (await self._netlink.read(())).addresses, self._config.lan, self._device is None
-        self._device = lan.interface or next((a.device for a in present if _ip(a) == lan.address), self._device)
+        found = (each.device for each in present if _ip(each) == self._gateway.lan_address)
+        self._device = lan.interface or next(found, self._device)
         floating = {address for pool in self._pools.values() for address in pool.addresses}
         self._own = tuple(sorted({_ip(a) for a in present if a.device == self._device} - floating))
+        self._assigned = frozenset(_ip(a) for a in present if a != _host(a.device, _ip(a)))
         if first and self._device is not None:  # adopt what the previous agent left
             for pool in self._pools.values():
                 for address in present.intersection(_host(self._device, each) for each in pool.addresses):
@@ -169,7 +177,8 @@ class SessionAddresses(Duty):
 
     def _translations(self) -> tuple[Kept, ...]:
         pairs = ((p, a) for pool in self._pools.values() for p in pool.spec.prefixes for a in pool.addresses)
-        return tuple(sorted(Kept(p, a) for p, a in pairs if ip_network(p).version == ip_address(a).version))
+        usable = ((p, a) for p, a in pairs if a not in self._taken)
+        return tuple(sorted(Kept(p, a) for p, a in usable if ip_network(p).version == ip_address(a).version))
 
     def faults(self) -> Sequence[PathFault]:
         """Return warnings about client connections that would break if their pool moved to another gateway."""
@@ -204,6 +213,7 @@ class SessionAddresses(Duty):
                 self._heartbeat()
             with self._shell.problems.contained(TELLING):
                 self._open_sockets()
+            self._probe_lan()
             with self._shell.problems.contained(HOLDING):
                 await self._hold()
             if (faults := tuple(self._find_faults()) if self._pools else ()) != self._faults:
@@ -226,9 +236,9 @@ class SessionAddresses(Duty):
                 pool.claim.isolate(now)
         if self._device is None or self._announcer is None:
             return set()  # an address that can't be announced would black-hole replies after a move
-        return {
-            _host(self._device, a) for pool in self._pools.values() if pool.claim.holds(now) for a in pool.addresses
-        }
+        claimed = {a for pool in self._pools.values() if pool.claim.holds(now) for a in pool.addresses}
+        wanted = (_host(self._device, address) for address in claimed - self._taken.keys())
+        return {address for address in wanted if address in self._held or self._lan.is_free(_ip(address), now)}
 
     async def _hold(self) -> None:
         now = self._clock.now()
@@ -272,7 +282,22 @@ class SessionAddresses(Duty):
         if self._announcer is not None and not self._announcer.is_on(self._device):
             self._close_sockets()
         if self._announcer is None:
-            self._announcer = Announcer(self._device, self._on_announcement)
+            self._announcer = Announcer(self._device, self._on_announcement, self._on_answer)
+
+    def _probe_lan(self) -> None:
+        """Look for other devices that use a session address. Taking it would cut them off."""
+        if self._announcer is None:
+            return
+        addresses = {address for pool in self._pools.values() for address in pool.addresses}
+        for address in self._lan.due(addresses, self._clock.now()):
+            self._announcer.probe(address)
+        users = ((each, "this gateway" if each in self._assigned else self._lan.user(each)) for each in addresses)
+        if (taken := {address: user for address, user in users if user}) != self._taken:
+            self._taken = taken
+            self._shell.wake.set()
+
+    def _on_answer(self, address: str, mac: str) -> None:
+        self._lan.answered(address, mac, self._clock.now())
 
     def _follow_edge(self) -> None:
         """Maintain the UDP channel on which the edge tells this gateway which pools it routes here.
@@ -308,6 +333,7 @@ class SessionAddresses(Duty):
 
     def _on_announcement(self, address: str, mac: str) -> None:
         now = self._clock.now()
+        self._lan.announced(address, mac, now)
         for pool in (pool for pool in self._pools.values() if address in pool.addresses):
             if pool.claim.holds(now):
                 self._conflicts[address] = mac, self._conflicts.get(address, (mac, now))[1], now
@@ -348,6 +374,9 @@ class SessionAddresses(Duty):
                 "connections will not survive a failover without a leader: no owner notices arrive from the edge",
                 f"allow UDP port {PORT} inside the tunnel, and upgrade the edge and the orchestrators",
             )
+        for address, user in sorted(self._taken.items())[:1]:
+            detail = f"connections will not survive a failover: session address {address} belongs to {user}"
+            yield warning("session-address-taken", detail, "choose a free address outside the router's DHCP range")
         self._conflicts = {a: seen for a, seen in self._conflicts.items() if now - seen[2] < LENT_S}
         for address, (mac, first_s, last_s) in sorted(self._conflicts.items()):
             if last_s - first_s > CONFLICT_AFTER_S:

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import struct
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from types import SimpleNamespace
 
 import msgspec
@@ -19,7 +19,7 @@ from dataplane.nft.sessions import Kept
 from dataplane.owner_notices import PORT, Channel, Notice, pool_id
 from dataplane.rtnetlink.netlink import Netlink
 from fsm.records import AgentBase, NodePool, Tunnel
-from orchestrator.agents.node import session_addresses
+from orchestrator.agents.node import session_addresses, session_conflicts
 from orchestrator.agents.node.session_audit import SessionAudit
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.problems import Problems
@@ -52,7 +52,15 @@ def hosts(make_namespace):
 
 @pytest.fixture
 async def gateway(hosts):
-    """The controller, started from disk without etcd, once the edge has made it the owner."""
+    """The controller, once the edge has made it the owner."""
+    async with started(hosts) as view:
+        await eventually(lambda: view.notify(5, True) or held() == ADDRESSES, "the addresses")
+        yield view
+
+
+@asynccontextmanager
+async def started(hosts):
+    """The controller, started from disk without etcd."""
     pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, 5, session_addresses=ADDRESSES)
     base = AgentBase((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),))
     config = NodeAgentConfig.model_validate(
@@ -60,7 +68,7 @@ async def gateway(hosts):
     )
     kernel, log = SimpleNamespace(netlink=Netlink(hosts[0])), lambda *_, **__: None
     shell = SimpleNamespace(kernel=kernel, clock=BootClock(), problems=Problems(log), log=log, wake=asyncio.Event())
-    view = SimpleNamespace(state=NodeState(base, {"web": pool}), isolated=lambda: False)
+    view = SimpleNamespace(state=NodeState(base, {"web": pool}), isolated=lambda: False, lan_address="10.10.0.11")
     view.controller = session_addresses.SessionAddresses(shell, config, view, lambda: None)
     await view.controller.begin()
     running = asyncio.create_task(view.controller.run())
@@ -71,7 +79,6 @@ async def gateway(hosts):
                 edge.send([Notice(pool_id(f"other-{n}"), 1, True) for n in range(100)] + [Notice(WEB, epoch, owner)])
 
         view.notify = notify
-        await eventually(lambda: notify(5, True) or held() == ADDRESSES, "the addresses")
         yield view
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
@@ -122,6 +129,55 @@ async def test_a_host_that_keeps_announcing_the_address_is_reported(hosts, gatew
     assert conflicts() == [f"session address {address} is also in use by {mac}"]
     monkeypatch.setattr(session_addresses, "LENT_S", 1)
     await eventually(lambda: gateway.notify(5, True) or (not conflicts() and held() == ADDRESSES), "its end")
+
+
+def give_to_neighbour(hosts, verb, address):
+    ip("-n", hosts[1], "address", verb, address, "dev", "lan0", *(["nodad"] if ":" in address else []))
+
+
+def taken(gateway):
+    gateway.notify(5, True)
+    return [fault.detail for fault in gateway.controller.faults() if fault.kind == "session-address-taken"]
+
+
+@pytest.fixture
+def quick_probes(monkeypatch):
+    for name, seconds in (("PROBE_EVERY_S", 0.5), ("SUSPECT_EVERY_S", 0.2), ("CONFIRM_S", 1), ("GONE_S", 2)):
+        monkeypatch.setattr(session_conflicts, name, seconds)
+
+
+@pytest.mark.parametrize("address", ADDRESSES)
+async def test_the_address_of_another_device_is_never_taken(hosts, quick_probes, address):
+    give_to_neighbour(hosts, "add", "fd10::12/64")
+    give_to_neighbour(hosts, "add", address)
+    await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6")
+    mac, seen = ip("-n", hosts[1], "-br", "link", "show", "lan0").split()[2], set()
+    async with started(hosts) as gateway:
+        await eventually(lambda: seen.update(held()) or taken(gateway), "the warning")
+        assert taken(gateway) == [
+            f"connections will not survive a failover: session address {address} belongs to {mac}"
+        ]
+        assert seen == set(ADDRESSES) - {address}
+        await gateway.controller._refresh()
+        assert [each for each in ADDRESSES if f'"{each}"' in gateway.controller.wanted().kernel.nft] == list(seen)
+        give_to_neighbour(hosts, "del", address)
+        await eventually(lambda: not taken(gateway) and held() == ADDRESSES, "the free address")
+
+
+async def test_an_address_that_dhcp_gives_to_another_device_is_released(hosts, quick_probes, gateway):
+    give_to_neighbour(hosts, "add", ADDRESSES[0])
+    await eventually(lambda: taken(gateway) and held() == ADDRESSES[1:], "the release")
+
+
+async def test_another_gateway_that_holds_the_address_delays_no_takeover(hosts, quick_probes):
+    give_to_neighbour(hosts, "add", ADDRESSES[0])
+    async with started(hosts) as gateway:
+        for _ in range(10):
+            gateway.notify(5, False)
+            announce(hosts, ADDRESSES[0])
+            await asyncio.sleep(0.2)
+        await eventually(lambda: gateway.notify(6, True) or held() == ADDRESSES, "the takeover", 5)
+        assert not taken(gateway)
 
 
 async def test_the_sync_process_releases_session_addresses_only_for_a_hung_agent(hosts, tmp_path):

@@ -1,0 +1,67 @@
+"""Finds session addresses that another device on the LAN uses, from its answers to ARP and NDP probes. No I/O.
+
+A gateway that holds one answers too, but it also announces the address every second. Times are seconds on one clock.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+PROBE_EVERY_S, SUSPECT_EVERY_S = 5.0, 1.0
+ANSWER_WITHIN_S = 0.2
+"""How long a new address waits for an answer to its first probe before it is used."""
+CONFIRM_S = 3.0
+"""How long a device must keep answering. Until then it may be a gateway whose announcement is still to come."""
+GONE_S = 10.0
+"""How long a device must be silent for its address to count as free."""
+ANNOUNCED_S = 15.0
+"""How long after an announcement its sender counts as a gateway. A dead agent's address expires sooner."""
+
+
+@dataclass(slots=True)
+class _Address:
+    first_probe_s: float
+    next_probe_s: float
+    answers: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """The first and last answer of each device that is not a gateway, by MAC."""
+    announcements: dict[str, float] = field(default_factory=dict)
+
+
+class AddressConflicts:
+    """Schedules the probes, and evaluates the answers."""
+
+    def __init__(self) -> None:
+        self._addresses: dict[str, _Address] = {}
+
+    def due(self, addresses: Collection[str], now: float) -> list[str]:
+        """Return those of `addresses` to probe now, and forget all other addresses."""
+        self._addresses = {each: self._addresses.get(each) or _Address(now, now) for each in addresses}
+        due = []
+        for address, state in self._addresses.items():
+            state.answers = {mac: seen for mac, seen in state.answers.items() if now - seen[1] < GONE_S}
+            state.announcements = {mac: at_s for mac, at_s in state.announcements.items() if now - at_s < ANNOUNCED_S}
+            if now >= state.next_probe_s:
+                state.next_probe_s = now + PROBE_EVERY_S
+                due.append(address)
+        return due
+
+    def answered(self, address: str, mac: str, now: float) -> None:
+        """Record an answer to a probe."""
+        if (state := self._addresses.get(address)) and mac not in state.announcements:
+            state.answers[mac] = state.answers.get(mac, (now, now))[0], now
+            state.next_probe_s = min(state.next_probe_s, now + SUSPECT_EVERY_S)
+
+    def announced(self, address: str, mac: str, now: float) -> None:
+        """Record a gratuitous ARP or unsolicited NA."""
+        if (state := self._addresses.get(address)) and self.user(address) != mac:
+            state.announcements[mac] = now
+            state.answers.pop(mac, None)
+
+    def is_free(self, address: str, now: float) -> bool:
+        """Return whether the address has been probed, and only gateways have answered."""
+        state = self._addresses.get(address)
+        return state is not None and now - state.first_probe_s >= ANSWER_WITHIN_S and not state.answers
+
+    def user(self, address: str) -> str:
+        """Return the MAC of another device that is known to use the address, or ""."""
+        answers = self._addresses[address].answers.items() if address in self._addresses else ()
+        return min((mac for mac, (first_s, last_s) in answers if last_s - first_s >= CONFIRM_S), default="")
