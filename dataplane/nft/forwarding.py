@@ -41,7 +41,7 @@ def forward_rules(forwards: Sequence[Forward], local: Collection[Forward] = ()) 
     The forwards in `local` go to an address of the gateway, where a container's port may be published by DNAT. A
     connection gets only one DNAT, so the first packet is merely rewritten, to look like one from the LAN. If another
     program's rule then translates it, conntrack joins the pool address directly to the container. Otherwise a last
-    chain adds our DNAT.
+    chain adds our DNAT, or drops the packet if the gateway has lost the address, which another device may now have.
     """
     if not forwards:
         return None
@@ -49,7 +49,13 @@ def forward_rules(forwards: Sequence[Forward], local: Collection[Forward] = ()) 
         [*_after_translation(each), {"masquerade": None}] for each in forwards if each.masquerade
     ]
     first = [rule for each in forwards for rule in _arriving(each, local=each in local)]
-    last = [[*_after_translation(each), *_dnat_as_rewritten(each)] for each in forwards if each in local]
+    lost: list[Json] = [is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local", "!="), {"drop": None}]
+    last = [
+        [*_after_translation(each), *action]
+        for each in forwards
+        if each in local
+        for action in (lost, _dnat_as_rewritten(each))
+    ]
     return ruleset_of(
         [
             chain("forwards", "nat", "prerouting", _BEFORE_DSTNAT),

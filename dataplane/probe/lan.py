@@ -35,7 +35,7 @@ class Reach:
 
         `packet_bytes` sets the size of the IP packets, which are sent with DF. None sends small ones.
         """
-        self._packet_bytes = packet_bytes
+        self._packet_bytes, self._device, self._namespace = packet_bytes, device, namespace
         self._clock = clock
         self.on_change: Callable[[], None] = lambda: None
         """Called from the event loop when `reached` or `judged` changes. It must not block or raise."""
@@ -62,6 +62,11 @@ class Reach:
         if self._interval_s != (interval_s := max(interval_ms / 1000, SHORTEST_INTERVAL_S)):
             self._interval_s = interval_s
             self._rounds = ProbeWindow(self._interval_s)
+
+    def send_from(self, source: str) -> None:
+        """Change the source address of the pings."""
+        self._sockets.close()
+        self._sockets = EchoSockets(self._readable, source, self._device, self._namespace)
 
     def reached(self) -> frozenset[str]:
         """Return the LAN addresses that answer pings; empty after LOST_AFTER rounds without any reply."""

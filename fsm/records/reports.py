@@ -46,6 +46,18 @@ class AgentRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class DuplicateReport:
+    """A host that waits because another one is registered under its name.
+
+    Stored in etcd under `observed/ROLE/NAME/duplicate`.
+    """
+
+    hostname: str
+    address: str = ""
+    schema: int = SCHEMA
+
+
+@dataclass(frozen=True, slots=True)
 class GatewayWitness:
     """One gateway's health as observed by an edge.
 

@@ -82,6 +82,10 @@ class AgentLink:
         """The error from saving the etcd store's generation ID and revision to local disk; empty if there is none."""
         return self._recollection.unsaved
 
+    def defer_to_registrant(self) -> None:
+        """Make `run` raise NameTaken instead of replacing a registration that is being kept alive."""
+        self._registration.defers = True
+
     async def run(self) -> None:
         """Maintain the agent's etcd session until cancelled.
 

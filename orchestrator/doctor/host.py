@@ -3,13 +3,17 @@
 import ctypes
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from dataplane.errors import ProgramMissing
 from dataplane.host.programs import Program, path_of
 from dataplane.rtnetlink.netlink import Netlink
+from orchestrator.agents.node import lan_address
+from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Agent, Root
+from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 
 UNSYNCHRONISED = 5
@@ -102,16 +106,26 @@ def _userspace() -> Iterator[Finding]:
         yield ok("wireguard", "using wireguard-go")
 
 
+def _last_lan_device(config: NodeAgentConfig) -> str:
+    with suppress(StateFileError):
+        return load(config.state_dir / NODE_STATE, NodeState, NodeState()).lan_device
+    return ""
+
+
 async def check_gateway(config: NodeAgentConfig) -> list[Finding]:
     """Check a gateway's LAN address, LAN probe targets and default route."""
     address, netlink = config.lan.address, Netlink()
     try:
-        own = {each.cidr.partition("/")[0] for each in (await netlink.read(())).addresses}
+        actual = await netlink.read(())
         prefixes = {route.prefix for route in await netlink.routes(config.tables.main)}
     finally:
         await netlink.close()
-    if address in own:
+    current = lan_address.find(config.lan, actual, lan_address.LanAddress(address, _last_lan_device(config)))
+    if current is not None and current.address == address:
         found = [ok("lan", f"{address} is configured")]
+    elif current is not None:
+        text = f"lan.address is {address}, but the host now has {current.address}, which the agent uses"
+        found = [warn("lan", text, "repeat 'bgplb join SERVER', or correct lan.address in node-agent.yaml")]
     else:
         found = [fail("lan", f"no interface has {address}", "correct lan.address in node-agent.yaml, or the interface")]
     if not config.lan.targets:

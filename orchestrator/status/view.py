@@ -31,6 +31,7 @@ from fsm.types import PROFILES, STALE_AFTER_MS, PoolState
 from fsm.witness import GatewayView, World, restless, view_gateway
 from orchestrator.daemon.clock import iso
 from orchestrator.status.availability import Availability
+from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import leaving, summary
 from orchestrator.status.records import Reader
 from orchestrator.status.telemetry import add_telemetry
@@ -263,6 +264,7 @@ def status(
     all_problems += [f"{role} {name} rejects this store: {why}" for role, name, why in refusing]
     reports = ((name, world.node_reports.get(name)) for name in sorted(world.nodes))
     all_problems += [f"gateway {name}: {problem}" for name, report in reports if report for problem in report.problems]
+    all_problems += duplicate_problems(reader, known.agents)
     found |= _unreadable_pools({key: items[key] for key in known.problems if key in items}, keys)
     if waiting := specs.keys() - records.keys() - set(found.get("unreadable_pools", ())):
         all_problems.append(f"accepted, waiting for a leader: pool {few(waiting)}")

@@ -35,6 +35,7 @@ from fsm.records import (
     SyncReport,
 )
 from fsm.records.cluster import MAX_PODS, ClusterReport
+from fsm.records.reports import DuplicateReport
 from fsm.records.telemetry import (
     MAX_POOLS,
     BfdState,
@@ -253,6 +254,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "manifests": name,
         "sync_certificate": certificate,
     },
+    DuplicateReport: {"hostname": name, "address": address},
     EdgeReport: {
         "instance": name,
         "gateways": by_name(whole(GatewayWitness), 255),
@@ -379,6 +381,7 @@ MOST_BYTES = {AgentRecord: 16_384, EdgeReport: 262_144, EgressReport: 524_288, R
 
 SPOKEN = (
     AgentRecord,
+    DuplicateReport,
     EdgeReport,
     EdgePoolReport,
     EgressReport,

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from fsm.ports import Clock
 from fsm.records import AgentRecord
+from orchestrator.store.duplicates import is_renewed
 from orchestrator.store.generation import Recollection
 from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
@@ -29,8 +30,8 @@ RECOGNISE_EVERY_S = 1.0
 """Interval at which a rejected store is checked again."""
 
 Log = Callable[..., None]
-Told = tuple[int, str]
-"""The registration fields that change at run time: certificate expiry and manifest digest."""
+Told = tuple[int, str, str]
+"""The registration fields that change at run time: certificate expiry, manifest digest and LAN address."""
 
 
 class NameTaken(Exception):
@@ -62,7 +63,9 @@ class Registration:
         self.recollection = recollection or Recollection(keys, keys.agent(role, name))
         self._revision = self._lease = 0
         """Revision and lease of the last registration written."""
-        self._mutable_fields: Told = (0, "")
+        self._mutable_fields: Told = (0, "", "")
+        self.defers = False
+        """Whether the next registration waits for the present one to end, which may be another host's."""
 
     async def keep(self, on_return: Callable[[], None]) -> None:
         """Whenever the lease is lost, register under a new one and call `on_return`. Runs until cancelled."""
@@ -107,6 +110,7 @@ class Registration:
         while True:
             try:
                 await self.recollection.recognise(self._store)
+                await self._defer()
                 if self._session.lease_id == 0:
                     await self._session.open()
                 if await self._claim():
@@ -119,6 +123,14 @@ class Registration:
                     self.log("the store does not answer", reason=str(error))
                 silent = True
             await self._clock.sleep(RETRY_S)
+
+    async def _defer(self) -> None:
+        if self.defers and await is_renewed(self._store, self._keys.agent(self._role, self._name), self._clock):
+            raise NameTaken(
+                f"{self._role} {self._name}: another installation of this name is alive; "
+                "give this one another name, or stop the other and wait until its lease ends"
+            )
+        self.defers = False
 
     async def _claim(self) -> bool:
         """Write this daemon's registration to etcd, replacing any from before a restart. Returns whether it did.
@@ -181,7 +193,7 @@ class Registration:
 
 
 def _mutable_fields(record: AgentRecord) -> Told:
-    return record.certificate_ends_ms, record.manifests
+    return record.certificate_ends_ms, record.manifests, record.lan_address
 
 
 async def until_obeyed(registration: Registration, session: LeaseSession, store: Store, clock: Clock, log: Log) -> None:

@@ -84,6 +84,7 @@ from orchestrator.store.lease import LeaseSession
 from orchestrator.store.port import Store
 from orchestrator.store.registration import Registration
 from orchestrator.wiring.agent_socket import agent_socket
+from orchestrator.wiring.duplicates import run_unless_duplicate
 from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
 
 EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
@@ -291,9 +292,12 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     agent.duties += (ClusterChecks(agent, KubeProxy(), PodProbe(clock), answers.report),)
     agent.duties += (_gateway_telemetry(config, answers),)
     store = open_store(config.etcd, clock)
-    record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, config.lan.address)
-    record = replace(record, sync_certificate=certificate)
-    link(config, store, clock, lambda: replace(record, certificate_ends_ms=login_ends_ms(config.etcd)), agent)
+
+    def describe() -> AgentRecord:
+        record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, answers.lan_address)
+        return replace(record, sync_certificate=certificate, certificate_ends_ms=login_ends_ms(config.etcd))
+
+    link(config, store, clock, describe, agent)
     egress = next((duty for duty in agent.duties if isinstance(duty, TenantEgress)), None)
     if egress is not None and config_file is not None:
         agent.duties += (AttachmentReloader(agent, config_file, config, egress.set_attachments),)
@@ -349,7 +353,15 @@ def _extra_controllers(
         return tuple(block for duty in tenants for block in duty.blocks())
 
     connections = Connections(
-        agent, config.lan, config.marks.mask, answers.lan_device, answers.own, blocks, sync, lambda: answers.state
+        agent,
+        config.lan,
+        config.marks.mask,
+        answers.lan_device,
+        answers.own,
+        blocks,
+        sync,
+        lambda: answers.state,
+        lambda: answers.lan_address,
     )
     drill = Drill(agent, answers.devices, silence.silence, silence.speak)
     ports = PortForwards(config, answers)
@@ -361,6 +373,7 @@ def _extra_controllers(
             answers.lan_device() if sync.status() else None,
             ports.active,
             frozenset(answers.own()),
+            answers.lan_address,
         ),
         lambda state: layout.of_gateway(config, *state),
     )
@@ -388,7 +401,7 @@ async def _serve(
     registry.register(Collected(partial(common_metrics, config.etcd)))
     http = HttpServer(config.http.listen, registry, ready, BootClock(), site) if config.http.listen else None
     admin = agent_socket(config, pools, ready)
-    running = [asyncio.create_task(agent.run(), name="agent")]
+    running = [asyncio.create_task(run_unless_duplicate(agent, config, store), name="agent")]
     if config.etcd.discover:
         discovery = follow_members(store, config.state_dir, agent.clock, structlog.get_logger().info)
         running.append(asyncio.create_task(discovery, name="etcd discovery"))

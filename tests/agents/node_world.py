@@ -36,9 +36,13 @@ class FakeReach:
     asked_enough: bool = True
     on_change: Callable[[], None] = lambda: None
     asking: bool = False
+    source: str = ""
 
     def watch(self, targets: Iterable[str], interval_ms: int) -> None:
         self.watched, self.every_ms = list(targets), interval_ms
+
+    def send_from(self, source: str) -> None:
+        self.source = source
 
     def reached(self) -> set[str]:
         return self.answering & set(self.watched)
@@ -152,4 +156,5 @@ async def gateway(world: NodeWorld, announce: bool = True) -> AsyncIterator[Pool
         await eventually(lambda: (r := world.seen()) is not None and r.ready, f"ready; lacking {world.failed()}")
         await eventually(lambda: world.announced() == ({"web"} if announce else set()), "the announcement")
         await eventually(lambda: (r := world.report()) is not None and r.answers, "the report")
+        await agent.kept.settle()
         yield agent

@@ -1,8 +1,12 @@
 """What an agent has in the store while its lease lives: put back where another hand took it, and nobody else's."""
 
+import asyncio
+
 import pytest
 
 from fsm.records import AgentRecord, EdgeReport
+from fsm.records.reports import DuplicateReport
+from orchestrator.store.duplicates import FREE_FOR_S, is_renewed, report_key, wait_until_free
 from orchestrator.store.port import Delete, Put, Refused, Snapshot
 from orchestrator.store.records import decode, encode
 from orchestrator.store.registration import VERIFY_EVERY_S, NameTaken
@@ -82,3 +86,49 @@ async def test_a_renewed_certificate_is_told_soon(net: Net) -> None:
     net.certificate_ends_ms = 7
     await net.clock.advance(VERIFY_EVERY_S + 1)
     assert decode(net.server.items[AGENT].value, AgentRecord, AGENT).certificate_ends_ms == 7
+
+
+async def test_a_copy_that_boots_leaves_the_registration_to_the_running_host(net: Net) -> None:
+    first = net.start("i-1")
+    await net.clock.advance(1.0)
+    copy = net.start("i-1")
+    copy.link.defer_to_registrant()
+    await net.clock.advance(6.0)
+    with pytest.raises(NameTaken):
+        await copy.task
+    await net.clock.advance(2 * VERIFY_EVERY_S)
+    assert not first.task.done()
+    assert net.server.items[AGENT].lease == first.session.lease_id
+
+
+async def test_a_host_that_reboots_within_its_lease_is_no_copy_even_if_etcd_extends_that_lease(net: Net) -> None:
+    first = net.start("i-1")
+    await net.clock.advance(1.0)
+    await net.stop(first)
+    watch = asyncio.create_task(is_renewed(net.server.client(), AGENT, net.clock))
+    again = net.start("i-1")
+    again.link.defer_to_registrant()
+    await net.clock.advance(2.0)
+    await first.store.keepalive(first.session.lease_id)  # as after an election in etcd
+    await net.clock.advance(5.0)
+    assert not await watch
+    assert net.server.items[AGENT].lease == again.session.lease_id
+
+
+async def test_a_copy_is_reported_and_outwaits_a_restart_of_the_other_agent(net: Net) -> None:
+    report, key = DuplicateReport("copy", "192.168.1.14"), report_key(KEYS, "edge", "edge-1")
+    first = net.start("i-1")
+    waiting = asyncio.create_task(
+        wait_until_free(net.server.client(), KEYS, net.clock, "edge", "edge-1", lambda: report)
+    )
+    await net.clock.advance(60.0)
+    assert decode(net.server.items[key].value, DuplicateReport, key) == report
+    await net.stop(first)
+    await net.clock.advance(FREE_FOR_S - 5)
+    again = net.start("i-1")
+    await net.clock.advance(60.0)
+    assert not waiting.done()
+    await net.stop(again)
+    await net.clock.advance(FREE_FOR_S + 6)
+    await asyncio.wait_for(waiting, 1)
+    assert key not in net.server.items

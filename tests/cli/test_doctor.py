@@ -124,9 +124,9 @@ def test_a_state_that_a_boot_forgets(tmp_path: Path, edge: EdgeAgentConfig) -> N
 
 
 async def test_a_gateway_without_its_address() -> None:
-    given = {"name": "gw-a", "lan": {"address": "192.0.2.77"}, "etcd": {"endpoints": ["http://127.0.0.1:1"]}}
+    given = {"name": "gw-a", "lan": {"address": "203.0.113.77"}, "etcd": {"endpoints": ["http://127.0.0.1:1"]}}
     address, targets, _ = await host.check_gateway(NodeAgentConfig.model_validate(given))
-    assert (address.word, address.text) == (Word.FAIL, "no interface has 192.0.2.77")
+    assert (address.word, address.text) == (Word.FAIL, "no interface has 203.0.113.77")
     assert targets.word is Word.WARN
 
 

@@ -101,6 +101,8 @@ class PoolSteering(Duty):
         """Set whenever the state of a pool in the kernel may have changed."""
         self.mapped: Mapping[str, str] = {}
         """By pool, the digest of the port mappings that are installed."""
+        self.check_new_pool: Callable[[EdgePool], None] = lambda pool: None
+        """Raises ValueError for a pool that this host must not route."""
         self._orphans = Strays(self._clock)
         self._kernel: tuple[AgentBase, FenceState, frozenset[str], KernelState] | None = None
         self._bird: tuple[AgentBase, tuple[BirdPart, ...]] | None = None
@@ -148,6 +150,8 @@ class PoolSteering(Duty):
         if change.value is not None:
             command = decode(change.value, EdgePool, change.key)
             check_pool(command)
+            if place.name not in self.state.fence.pools:
+                self.check_new_pool(command)
             self.orders.add(place.name, command, change.mod_revision)
         elif (was := self.state.fence.pools.get(place.name)) is None or was.command.deleted:
             self._deleted.append(place.name)  # a missing key removes a pool only after an explicit delete command

@@ -13,6 +13,7 @@ from itertools import pairwise
 from dataplane.conntrack.stale import delete_outdated, delete_untranslated
 from dataplane.diff import DeleteRule
 from dataplane.errors import DataplaneError
+from dataplane.host.networks import foreign_networks, overlapping
 from dataplane.host.sockets import REMOTE, Listener, PortReservations, default_source, listeners, ports_in_use
 from dataplane.model import KernelState, Route
 from dataplane.nft.forwarding import mapping_rules
@@ -77,6 +78,19 @@ class PortMappings(Duty):
         self._proxied: set[str] = set()
         self._faults: list[PathFault] = []
         self._may_have_proxies = True
+        steering.check_new_pool = self._refuse_own_networks
+
+    def _refuse_own_networks(self, pool: EdgePool) -> None:
+        """Raise ValueError if a mapping's pool address lies in one of the edge's subnets.
+
+        Its route would cut the edge off from the neighbour that has the address.
+        """
+        if pool.port_mappings and not pool.proxy_neighbors and not pool.deleted:
+            links = self._lookup.read_links()
+            networks = foreign_networks(links.values(), self._lookup.read_addresses(links))
+            for mapping in pool.port_mappings:
+                if used := overlapping(mapping.to, networks):
+                    raise ValueError(f"the pool address {mapping.to} lies in {used[0]}: choose another one")
 
     def _pools(self) -> dict[str, EdgePool]:
         commands = edge_state.commands(self._steering.state).items()

@@ -36,7 +36,8 @@ class Connections(Duty):
 
     `lan_device` returns the cluster LAN interface, `own` this host's addresses, and `blocks` the source prefixes of
     tenant traffic before SNAT. `saved` returns the persisted state, which keeps sync going after a restart without
-    etcd. `mask` selects the conntrack mark bits that identify the edge from which a flow came.
+    etcd. `mask` selects the conntrack mark bits that identify the edge from which a flow came. `lan_address`
+    returns this host's LAN address, if that may differ from `lan.address`.
     """
 
     types = frozenset({"pool"})
@@ -52,8 +53,10 @@ class Connections(Duty):
         blocks: Callable[[], Sequence[str]],
         sync: SessionSync,
         saved: Callable[[], NodeState] = NodeState,
+        lan_address: Callable[[], str] | None = None,
     ) -> None:
-        self.shell, self._lan, self._mask, self._lan_device, self._own = shell, lan, mask, lan_device, own
+        self._lan_address = lan_address or (lambda: lan.address)
+        self.shell, self._mask, self._lan_device, self._own = shell, mask, lan_device, own
         self._blocks, self._sync, self._saved = blocks, sync, saved
         self._pools: dict[str, NodePool] = {}
         """The pools in etcd that have session addresses or egress."""
@@ -106,7 +109,7 @@ class Connections(Duty):
         egress = {prefix for pool in self._pools.values() if pool.serves for prefix in pool.prefixes}
         return Sharing(
             device,
-            self._lan.address,
+            self._lan_address(),
             blocks,
             _CHECKER if addresses else (),
             self._saved().mask or self._mask,

@@ -5,6 +5,7 @@ Only a pool's announcement moves in a failover. Everything else is identical on 
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -24,6 +25,7 @@ from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.announcer import Announcer
 from orchestrator.agents.node.egress_state import Outside
 from orchestrator.agents.node.host_checks import HostChecks
+from orchestrator.agents.node.lan_address import LanAddress, refuse_lan_hosts
 from orchestrator.agents.node.orphans import Untold
 from orchestrator.agents.node.reporting import PoolReports, node_report
 from orchestrator.agents.node.self_fencing import Permit
@@ -88,6 +90,9 @@ class PoolAnswers(Duty):
         self._announcer = Announcer(shell, self._pools, self._report_pools)
         self._tunnels = Tunnels(shell, config, wireguard, self.kept)
         self._host = HostChecks(shell)
+        self._host.lan = LanAddress(config.lan.address, state.lan_device)
+        self.lan_address = config.lan.address
+        """This host's address on its LAN, or the last one. It differs from `lan.address` if that has been replaced."""
         ttl_s = config.lease.ttl_ms / 1000
         self._self_fencing = Permit(shell.kernel.netlink, self._clock, self._problems, self._lease_left_s, ttl_s)
         self._progress = 0
@@ -117,6 +122,7 @@ class PoolAnswers(Duty):
         if change.value is not None:
             pool = decode(change.value, NodePool, change.key)
             check_pool(pool)
+            refuse_lan_hosts(pool, {self.lan_address, *self._config.lan.targets})
             self._pools[place.name] = pool
         elif self._pools.pop(place.name, None) is not None:
             self.reports.delete(place.name)
@@ -133,11 +139,31 @@ class PoolAnswers(Duty):
         changed, self._changed, settings = self._changed, set(), node_state.host_settings
         differs = any(settings(self._pools.get(name)) != settings(state.pools.get(name)) for name in changed)
         if valid != state.base or differs:
-            self.kept.soon(replace(state, base=valid, pools=dict(self._pools)))
+            self.kept.soon(replace(state, base=valid, pools=dict(self._pools), lan_device=self._host.lan.device))
             self.shell.wake.set()
         self._announcer.wake.set()
 
     # ---- running ---------------------------------------------------------------------------------------------------
+
+    async def begin(self) -> None:
+        """Find the LAN address before other controllers build their rules from it."""
+        with suppress(DataplaneError):  # the first reconcile pass tries again, and reports it
+            self._host.find_lan(self._config.lan, await self.shell.kernel.netlink.read(()))
+            self._follow_lan()
+
+    def _follow_lan(self) -> None:
+        address, device = self._host.lan
+        if address != self.lan_address:
+            self._log("LAN address changed", address=address, before=self.lan_address, device=device)
+            self.lan_address = address
+            self._reach.send_from(address)
+            self.shell.wake.set()
+        if device != self.state.lan_device and self.state.base.tunnels:
+            self.kept.soon(replace(self.state, lan_device=device))
+
+    def has_lan_address(self) -> bool:
+        """Return whether `lan_address` was on an interface when the host was last read."""
+        return self._host.lan_device is not None
 
     async def run(self) -> None:
         """Run the loops that update BGP announcements, reset silent tunnels and renew expiring tunnel addresses."""
@@ -308,6 +334,7 @@ class PoolAnswers(Duty):
             self._preconditions = await self._host.run(config, base, self._wanted.kernel, found, self._marks_error)
         except DataplaneError as error:
             self._preconditions = (Precondition("kernel", False, str(error)),)
+        self._follow_lan()
         if (links := self._host.links) is not None:
             changes = marks.must_change(config, base, links)  # in the next pass
             self._mark_faults = () if changes else marks.overlap(config, links)
@@ -322,8 +349,7 @@ class PoolAnswers(Duty):
 
         This host's own are left out: one would always reply, even if another gateway claims it.
         """
-        lan = self._config.lan
-        return {*lan.targets, *self.state.base.lan_peers} - {lan.address} - self._host.addresses
+        return {*self._config.lan.targets, *self.state.base.lan_peers} - {self.lan_address} - self._host.addresses
 
     def readings(self) -> NodeReadings:
         """Return the handshake times and the number of tunnel resets, for metrics."""
@@ -332,7 +358,7 @@ class PoolAnswers(Duty):
     def report(self) -> None:
         """Publish this gateway's readiness, LAN reachability and problems to etcd."""
         lan, targets = self._config.lan, len(self._lan_targets())
-        configured = {*lan.targets} - {lan.address}
+        configured = {*lan.targets} - {self.lan_address}
         silent, handshakes_s = self._tunnels.silent, self.readings().handshakes
         report = node_report(
             self.shell, self._reach, targets, configured, silent, leaving=self._leaving, handshakes_s=handshakes_s

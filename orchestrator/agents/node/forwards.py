@@ -25,7 +25,7 @@ class PortForwards(Duty):
     """Installs the pools' port forwarding rules from the gateway's saved state, so they also work without etcd."""
 
     def __init__(self, config: NodeAgentConfig, pools: PoolAnswers) -> None:
-        self._lan_address, self._pools, self._shell = config.lan.address, pools, pools.shell
+        self._pools, self._shell = pools, pools.shell
         self._services = ServiceChecks(self._shell.clock, _RESPONDER.name, self._publish)
         self._checks: Mapping[str, ForwardCheck] = {}
         self._wanted = Wanted()
@@ -76,7 +76,7 @@ class PortForwards(Duty):
         stated = node_state.forwards(state.pools) if state.base.tunnels else {}
         local_udp = any(each.protocol == "udp" and not each.to for rules in stated.values() for each in rules)
         bound = await asyncio.to_thread(listeners, ["udp"]) if local_udp else []
-        own = {"", self._lan_address, *self._pools.own()}
+        own = {"", self._pools.lan_address, *self._pools.own()}
         checks = {}
         for pool, rules in sorted(stated.items()):
             forwards = tuple(replace(x, to=x.to or self._local(x, bound)) for x in rules)
@@ -97,10 +97,10 @@ class PortForwards(Duty):
         A UDP socket that is bound to all addresses replies from the default route's source address, and conntrack
         recognises the reply only if the request went to that address.
         """
-        tcp, lan = forward.protocol == "tcp", self._lan_address
+        tcp, lan = forward.protocol == "tcp", self._pools.lan_address
         source = default_source(forward.version, stable=tcp)
         on_lan = (":" in lan) == (forward.version == 6) and (tcp or Listener("udp", lan, forward.to_port) in bound)
-        return lan if source and on_lan else source
+        return lan if source and on_lan and self._pools.has_lan_address() else source
 
     def _check_routes(self) -> Iterator[Route]:
         """Yield routes that give local UDP services the same source address for health checks as for clients."""

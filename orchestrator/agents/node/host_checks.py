@@ -4,11 +4,12 @@ from dataplane.host.sysctl import IPV6_FORWARDING, IPVS_REROUTE
 from dataplane.model import KernelState, Link
 from fsm.records import TUNNEL_KNOWN, AgentBase, Precondition
 from orchestrator.agents.families import disabled_ipv6, scoped
+from orchestrator.agents.node import lan_address
 from orchestrator.agents.node import preconditions as check
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.foreign_rules import ForeignRules
 from orchestrator.agents.runtime import Shell
-from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.node_agent import Lan, NodeAgentConfig
 
 
 class HostChecks:
@@ -20,7 +21,14 @@ class HostChecks:
         self.links: frozenset[Link] | None = None
         self.addresses: frozenset[str] = frozenset()
         self.lan_device: str | None = None
-        """The interface that has `lan.address`."""
+        """The interface that has the LAN address; None while the host has no such address."""
+        self.lan = lan_address.LanAddress("", "")
+        """The host's latest LAN address: `lan.address`, or the one that has replaced it."""
+
+    def find_lan(self, configured: Lan, actual: KernelState) -> None:
+        """Update `lan` and `lan_device` from the host's addresses."""
+        found = lan_address.find(configured, actual, self.lan)
+        self.lan, self.lan_device = found or self.lan, found.device if found else None
 
     async def run(
         self, config: NodeAgentConfig, base: AgentBase, wanted: KernelState, found: KernelState | None, marks_error: str
@@ -37,8 +45,9 @@ class HostChecks:
         sysctls = shell.kernel.sysctls.read(names)
         ours = node_state.ours(config, base)
         foreign = await self._foreign.look(ours)
-        own = {address.cidr.split("/")[0]: address.device for address in actual.addresses}
-        self.links, self.addresses, self.lan_device = actual.links, frozenset(own), own.get(config.lan.address)
+        self.links, self.addresses = actual.links, frozenset(each.cidr.split("/")[0] for each in actual.addresses)
+        self.find_lan(config.lan, actual)
+        no_lan = "" if self.lan_device else f"no interface has {config.lan.address}"
         devices = tuple(node_state.device_name(config, tunnel) for tunnel in base.tunnels)
         return (
             Precondition(TUNNEL_KNOWN, bool(base.tunnels), "" if base.tunnels else "no tunnel is known yet"),
@@ -53,6 +62,6 @@ class HostChecks:
             *([check.ipvs_answers(sysctls)] if IPVS_REROUTE in sysctls else []),
             *([check.lan_reverse_path(sysctls, lan)] if lan else []),
             check.store_loss(base.on_store_loss, config.lease.ttl_ms),
-            Precondition("lan-address", lan is not None, "" if lan else f"no interface has {config.lan.address}"),
+            Precondition("lan-address", not no_lan, no_lan),
             Precondition("bird", "bird" not in shell.problems, shell.problems.get("bird")),
         )

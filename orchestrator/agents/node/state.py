@@ -52,6 +52,8 @@ class NodeState:
     schema: int = 1
     mask: int = 0
     """The mark mask that replaces the default because of a CNI plugin, or 0. After a boot, the plugin starts later."""
+    lan_device: str = ""
+    """The interface that last had the LAN address. After a boot, it may have one of another subnet."""
 
 
 def device_name(config: NodeAgentConfig, tunnel: Tunnel) -> str:

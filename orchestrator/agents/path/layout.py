@@ -100,16 +100,18 @@ def of_gateway(
     lan: str | None,
     forwards: tuple[Forward, ...] = (),
     own: frozenset[str] = frozenset(),
+    lan_address: str = "",
 ) -> Layout:
     """Return the tunnels, pool prefixes and listening ports that the forwarding checks examine on a gateway.
 
-    `lan` is the cluster LAN interface if conntrack sync runs on it, otherwise None.
+    `lan` is the cluster LAN interface if conntrack sync runs on it, otherwise None. `lan_address` replaces
+    the configured one.
     """
     config = with_mask(config, state.mask)
     tunnels = {node_state.device_name(config, tunnel): tunnel for tunnel in state.base.tunnels}
     ports = [Port("BFD", "udp", BFD_PORT, device, tunnel.gateway_ipv4) for device, tunnel in tunnels.items()]
     if lan:
-        address = config.lan.address
+        address = lan_address or config.lan.address
         ports.append(Port("conntrack sync", "tcp", SYNC_PORT, lan, address, 6 if ":" in address else 4))
         if not all(peer.certificate for peer in peers_of(state.base)):
             ports.append(Port("legacy conntrack sync", "udp", SYNC_PORT, lan, SYNC_GROUP))
