@@ -2,14 +2,15 @@
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
+from fsm.listing import few
 from orchestrator.cli.environment import (
     DEFAULT_FILES,
     CliError,
@@ -22,10 +23,13 @@ from orchestrator.cli.environment import (
 from orchestrator.cli.requests import ask_leader
 
 if TYPE_CHECKING:
+    from fsm.records import Identity, PoolSpec
     from orchestrator.config.cli import CliConfig
     from orchestrator.intent.loader import Intent
+    from orchestrator.store.cache import Stated
     from orchestrator.store.port import Store
 
+T = TypeVar("T")
 ACCEPT_TIMEOUT_S = 10.0
 POLL_S = 0.2
 STDIN = Path("-")
@@ -51,6 +55,8 @@ class Difference:
     missing: tuple[str, ...]
     retained: tuple[str, ...] = ()
     """One message for each object in force that only a skipped file defines. Such an object is not `missing`."""
+    conflicts: tuple[str, ...] = ()
+    """One error for each session address that the leader leaves out, because it is in use."""
 
     def show(self) -> None:
         """Print one line per new (+), changed (~), missing (-) or retained (!) object, and one per changed field."""
@@ -71,7 +77,7 @@ def check(
     config: ConfigOption = None,
     strict: Annotated[bool, typer.Option("--strict", help="Fail if an object is only in a skipped file.")] = False,
 ) -> None:
-    """Check manifests, and list all errors and everything that is skipped. Changes nothing.
+    """Check manifests, and list the errors and everything that is skipped. Changes nothing.
 
     If etcd answers, the command also compares them with what is in force: + new, ~ changed, - missing in the folder,
     ! kept because it is in a skipped file. Exits with 3 if there is an error.
@@ -98,16 +104,20 @@ def check(
         raise CliError(Exit.BAD_INPUT, "\n".join(unapplied))
     for line in unapplied:
         print(f"warning: {line}", file=sys.stderr)
+    difference, unreachable = None, None
+    if config is not None or any((env.etc / name).is_file() for name in DEFAULT_FILES):
+        try:
+            difference = with_store(env, config, lambda store, cli: compare(store, cli, intent))
+        except CliError as error:
+            if error.code != Exit.UNREACHABLE:
+                raise
+            unreachable = error
+    _refuse(difference.conflicts if difference else _conflicts(intent, {}, ()))
     print(f"{name}: good: {counts}", flush=True)
-    if config is None and not any((env.etc / name).is_file() for name in DEFAULT_FILES):
-        return  # no etcd is configured on this host
-    try:
-        difference = with_store(env, config, lambda store, cli: compare(store, cli, intent))
+    if difference:
         (difference if whole else replace(difference, missing=())).show()
-    except CliError as error:
-        if error.code != Exit.UNREACHABLE:
-            raise
-        print(f"not compared with what is in force: {error}", file=sys.stderr)
+    if unreachable:
+        print(f"not compared with what is in force: {unreachable}", file=sys.stderr)
 
 
 @app.command()
@@ -135,6 +145,7 @@ def apply(
     env = environment(ctx)
     intent = _read(directory)
     before = with_store(env, config, lambda store, cli: compare(store, cli, intent))
+    _refuse(before.conflicts)
     before.show()
     if before.missing and prune:
         print(ask_leader(env, config, "prune", "intent", reason))
@@ -142,13 +153,13 @@ def apply(
     if left.retained:
         raise CliError(Exit.REFUSED, "\n".join(left.retained))
     if left.new or left.changed:
-        names_left = ", ".join((*left.new, *left.changed))
+        names_left = few((*left.new, *left.changed))
         text = (
             f"not accepted within 10 s: {names_left}; is a leader running, and is {directory} the folder that it reads?"
         )
         raise CliError(Exit.TIMED_OUT, text)
     if left.missing:
-        names_left = ", ".join(left.missing)
+        names_left = few(left.missing)
         if prune:
             raise CliError(
                 Exit.TIMED_OUT, f"not deleted within 10 s: {names_left}; does the leader's folder hold them?"
@@ -184,28 +195,62 @@ def _valid(intent: "Intent") -> "Intent":
     return intent
 
 
+def _conflicts(
+    intent: "Intent", stored: Mapping[str, "PoolSpec"], identities: Collection["Identity"]
+) -> tuple[str, ...]:
+    """Return an error for each session address of the manifests that is in use. `stored` are the pools in force."""
+    from orchestrator.config.problems import capped
+    from orchestrator.intent.session_addresses import conflicts
+
+    stated = {pool.name: pool for pool in intent.pools}
+    found = conflicts({**stored, **stated}.values(), intent.edge_gateways, stored, identities)
+    problems = [each.problem(intent.origins.get(("EIPPool", each.pool), "")) for each in found if each.pool in stated]
+    return tuple(map(str, capped(problems)))
+
+
+def _refuse(errors: Collection[str]) -> None:
+    if errors:
+        raise CliError(Exit.BAD_INPUT, "\n".join(errors))
+
+
 async def compare(store: "Store", cli: "CliConfig", intent: "Intent") -> Difference:
     """Return how the parsed manifests (`intent`) differ from the specs in etcd. Deleted specs count as absent."""
-    from fsm.records import EdgeGatewaySpec, PoolSpec
+    from fsm.policy.table import PolicyState
+    from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolSpec
     from orchestrator.config.yaml_text import escaped
     from orchestrator.intent.skipped import RETAINED
-    from orchestrator.store.keys import EDGE_GATEWAY_KIND, POOL_KIND, Keys
+    from orchestrator.store import keys
     from orchestrator.store.records import decode
 
-    keys = Keys(cli.etcd.prefix)
-    accepted: dict[str, PoolSpec | EdgeGatewaySpec] = {}
-    for kv in (await store.list(f"{keys.specs_prefix}{POOL_KIND}/")).items:
-        pool = decode(kv.value, PoolSpec, kv.key)
-        if not pool.deleted:
-            accepted[f"{POOL_KIND}/{pool.name}"] = pool
-    for kv in (await store.list(f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/")).items:
-        group = decode(kv.value, EdgeGatewaySpec, kv.key)
-        if not group.deleted:
-            accepted[f"{EDGE_GATEWAY_KIND}/{group.name}"] = group.stated()
-    wanted: dict[str, PoolSpec | EdgeGatewaySpec] = {f"{POOL_KIND}/{pool.name}": pool for pool in intent.pools}
-    wanted |= {f"{EDGE_GATEWAY_KIND}/{group.name}": group for group in intent.edge_gateways}
-    stored = {kv.key.removeprefix(keys.specs_prefix) for kv in (await store.list(keys.specs_prefix)).items}
+    prefix = keys.Keys(cli.etcd.prefix).specs_prefix
+    stored = {kv.key.removeprefix(prefix): kv for kv in (await store.list(prefix)).items}
+
+    def specs(kind: str, record: type[T]) -> list[T]:
+        return [decode(kv.value, record, kv.key) for name, kv in stored.items() if name.startswith(f"{kind}/")]
+
+    pools = {pool.name: pool for pool in specs(keys.POOL_KIND, PoolSpec) if not pool.deleted}
+    groups = [group.stated() for group in specs(keys.EDGE_GATEWAY_KIND, EdgeGatewaySpec) if not group.deleted]
+    policies = [
+        EgressPolicySpec(policy.name, policy.vpc, policy.attachment)
+        for policy in specs(keys.EGRESS_POLICY_KIND, EgressPolicySpec)
+        if policy.state != PolicyState.TERMINATING
+    ]
+    gateways = specs(keys.NETWORK_GATEWAY_KIND, NetworkGatewaySpec)
+    in_force: tuple[Iterable[Stated], ...] = (pools.values(), groups, gateways, policies)
+    with_egress = [each for each in intent.network_gateways if each.locator]  # the others are not stored
+    stated: tuple[Iterable[Stated], ...] = (intent.pools, intent.edge_gateways, with_egress, intent.egress_policies)
+    kinds = keys.POOL_KIND, keys.EDGE_GATEWAY_KIND, keys.NETWORK_GATEWAY_KIND, keys.EGRESS_POLICY_KIND
+    accepted, wanted = (
+        {f"{kind}/{spec.name}": spec for kind, found in zip(kinds, side, strict=True) for spec in found}
+        for side in (in_force, stated)
+    )
+    for each in intent.network_gateways:
+        if (name := f"{keys.NETWORK_GATEWAY_KIND}/{each.name}") in accepted:
+            wanted[name] = each
     retained = {name: file for who, file in intent.retained().items() if (name := "/".join(who)) in stored}
+    # A folder's pool may take over the session address of one that it deletes.
+    kept = {*wanted, *retained}
+    staying = {name: pool for name, pool in pools.items() if f"{keys.POOL_KIND}/{name}" in kept}
     return Difference(
         new=tuple(sorted(set(wanted) - set(accepted))),
         changed={
@@ -215,6 +260,7 @@ async def compare(store: "Store", cli: "CliConfig", intent: "Intent") -> Differe
         },
         missing=tuple(sorted(set(accepted) - set(wanted) - set(retained))),
         retained=tuple(escaped(f"{file}: {name}: {RETAINED}") for name, file in sorted(retained.items())),
+        conflicts=_conflicts(intent, staying, specs(keys.IDENTITY_KIND, Identity)),
     )
 
 

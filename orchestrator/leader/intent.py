@@ -24,6 +24,7 @@ from fsm.records import (
 from fsm.types import PoolState
 from fsm.wording import shown
 from orchestrator.config.problems import Problem
+from orchestrator.intent import session_addresses
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.skipped import RETAINED
 from orchestrator.leader import egress
@@ -102,7 +103,8 @@ class IntentKeeper:
     def conflicts(self, known: Knowledge) -> tuple[Problem, ...]:
         """Return a problem for each manifest change that cannot be applied, or not yet.
 
-        These are a changed gatewayRef, a prefix that another pool still holds, and a removal that may be accidental.
+        These are a changed gatewayRef, a prefix that another pool still holds, a session address that is in use, and a
+        removal that may be accidental.
         """
         pools, accepted = self._intent.pools if self._intent else (), known.pool_specs()
         refused = []
@@ -114,6 +116,9 @@ class IntentKeeper:
         gone = (
             _problem(name, "spec.addresses", "", f"as before until {few(others)} is gone") for name, others in waiting
         )
+        if self._intent is not None and any(pool.session_addresses for pool in pools):
+            in_use = _session_conflicts(self._intent, self._desired_pools(self._intent, known), known)
+            refused += (each.problem(self._files.get((POOL_KIND, each.pool), "")) for each in in_use)
         return (*refused, *gone, *self._not_deleted(known))
 
     def _not_deleted(self, known: Knowledge) -> Iterator[Problem]:
@@ -199,6 +204,8 @@ class IntentKeeper:
         wanted: list[Write] = []
         groups, pools = known.groups(), known.pool_specs()
         desired = self._desired_pools(self._intent, known)
+        if in_use := _session_conflicts(self._intent, desired, known):
+            desired = session_addresses.without(desired, in_use)
         for group in self._intent.edge_gateways:
             before = groups.get(group.name)
             leaving = _still_carrying(known, before, group.gateways) if before else ()
@@ -224,6 +231,13 @@ class IntentKeeper:
             if kind != EGRESS_POLICY_KIND and name in specs[kind] and not _is_deleting(specs[kind][name])
         ]
         return tuple(wanted)
+
+
+def _session_conflicts(
+    intent: Intent, pools: Collection[PoolSpec], known: Knowledge
+) -> list[session_addresses.Conflict]:
+    groups = {**known.groups(), **{group.name: group for group in intent.edge_gateways}}
+    return session_addresses.conflicts(pools, groups.values(), known.pool_specs(), known.identities().values())
 
 
 def _doubtful(intent: Intent, absent: Iterable[Named], files: Mapping[Named, str]) -> dict[Named, str]:

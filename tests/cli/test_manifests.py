@@ -4,9 +4,10 @@ from pathlib import Path
 
 from typer.testing import CliRunner
 
+from fsm.records import EgressPolicySpec, Identity
 from orchestrator.cli.main import app
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import Stage
+from tests.cli.stand_ins import KEYS, Stage
 from tests.config import texts
 from tests.config.texts import EDGE_GATEWAY
 
@@ -58,3 +59,32 @@ def test_an_object_only_in_a_skipped_file_is_a_warning_or_with_strict_an_error(b
         result = bgplb("manifests", "check", *options, str(folder))
         assert result.exit_code == code
         assert "EIPPool/typo is not applied, because p.json is skipped" in result.stderr
+
+
+def test_apply_does_not_overlook_an_egress_policy(bgplb, on_stage, tmp_path):
+    folder = tmp_path / "manifests"
+    folder.mkdir()
+    (folder / "all.yaml").write_text(f"{EDGE_GATEWAY}---\n{POOL}")
+    on_stage.put(KEYS.spec("NetworkEgressPolicy", "default.old"), EgressPolicySpec("default.old", "vpc", "eth"))
+    result = bgplb("manifests", "apply", str(folder), "--prune")
+    assert (result.exit_code, [each.verb for each in on_stage.leader.asked]) == (7, ["prune"])
+    assert "not deleted within 10 s: NetworkEgressPolicy/default.old" in result.stderr
+
+
+def test_a_session_address_in_use_is_an_error(bgplb, on_stage, tmp_path):
+    folder = tmp_path / "manifests"
+    folder.mkdir()
+    pool = f"{POOL}  sessionAddresses: [10.10.0.200]\n"
+    (folder / "all.yaml").write_text(f"{EDGE_GATEWAY}---\n{pool}")
+    assert bgplb("manifests", "check", str(folder)).exit_code == 0
+
+    on_stage.put(KEYS.spec("Identity", "node.gw-b"), Identity("node", "gw-b", "key", "10.10.0.200"))
+    for command in ("check", "apply"):
+        result = bgplb("manifests", command, str(folder))
+        assert result.exit_code == 3 and "the LAN address of the gateway gw-b" in result.stderr
+
+    (tmp_path / "cli.yaml").unlink()
+    (folder / "two.yaml").write_text(pool.replace("pool-1", "pool-2").replace("2.0/26", "2.64/26"))
+    result = bgplb("manifests", "check", str(folder))
+    assert (result.exit_code, result.stdout) == (3, "")
+    assert "two.yaml: EIPPool/external-ip-pool-2: spec.sessionAddresses[0]: value '10.10.0.200'" in result.stderr

@@ -1,0 +1,97 @@
+"""Finds session addresses that something else in the same EdgeGateway uses. No I/O.
+
+Earlier versions accepted such manifests, so a conflict rejects neither the folder nor the pool. The leader serves the
+pool without that address and reports it, and `bgplb manifests check` fails.
+"""
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from fsm.overlap import Span, meet, span
+from fsm.records import EdgeGatewaySpec, Identity, PoolSpec
+from orchestrator.config.problems import Problem, quoted
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """Entry `index` of a pool's `sessionAddresses` is not free: it is `what`."""
+
+    pool: str
+    index: int
+    address: str
+    what: str
+
+    def problem(self, file: str = "") -> Problem:
+        """Return the printable error. `file` is the pool's manifest."""
+        text = f"an unused address of the gateways' LAN, but it is {self.what}; the pool is served without it"
+        return Problem(file, f"EIPPool/{self.pool}", f"spec.sessionAddresses[{self.index}]", quoted(self.address), text)
+
+
+def conflicts(
+    pools: Collection[PoolSpec],
+    groups: Iterable[EdgeGatewaySpec],
+    stored: Mapping[str, PoolSpec],
+    identities: Collection[Identity],
+) -> list[Conflict]:
+    """Return the session addresses of `pools` that must not be used.
+
+    Of two pools with the same address, the one that has it in `stored` keeps it, so that its connections last.
+    `identities` supply the gateways' LAN addresses.
+    """
+    users = sorted((pool for pool in pools if pool.session_addresses), key=lambda pool: pool.name)
+    if not users:
+        return []
+    wanted = sorted({(pool.gateway_ref, span(each)) for pool in users for each in pool.session_addresses})
+    taken: dict[tuple[str, Span], str] = {}
+    for group, prefix, what in _in_use(pools, groups, identities):
+        version, first, _ = used = span(prefix)
+        at = bisect_left(wanted, (group, (version, first, first)))
+        while at < len(wanted) and wanted[at][0] == group and meet(wanted[at][1], used):
+            taken.setdefault(wanted[at], what)
+            at += 1
+    holders: dict[tuple[str, Span], str] = {}
+    for pool in users:
+        before = set(map(span, stored[pool.name].session_addresses)) if pool.name in stored else ()
+        for address in (each for each in map(span, pool.session_addresses) if each in before):
+            holders.setdefault((pool.gateway_ref, address), pool.name)
+    found = []
+    for pool in users:
+        for index, text in enumerate(pool.session_addresses):
+            key = pool.gateway_ref, span(text)
+            if key in taken:
+                found.append(Conflict(pool.name, index, text, taken[key]))
+            elif (holder := holders.setdefault(key, pool.name)) != pool.name:
+                what = f"the session address of EIPPool/{holder}, and each pool needs its own"
+                found.append(Conflict(pool.name, index, text, what))
+    return found
+
+
+def _in_use(
+    pools: Iterable[PoolSpec], groups: Iterable[EdgeGatewaySpec], identities: Collection[Identity]
+) -> Iterator[tuple[str, str, str]]:
+    """Yield (EdgeGateway, prefix or address, description) for everything that cannot be a session address."""
+    lan = {each.name: each.lan_address for each in identities if each.role == "node" and each.lan_address}
+    for group in groups:
+        for prefix in filter(None, (group.tunnel_ipv4, group.tunnel_ipv6, group.probe_ipv4, group.probe_ipv6)):
+            yield group.name, prefix, f"within {prefix}, a tunnel or probe range of EdgeGateway/{group.name}"
+        for name in filter(lan.__contains__, group.gateways):
+            yield group.name, lan[name], f"the LAN address of the gateway {name}"
+    for pool in pools:
+        for prefix in pool.addresses:
+            yield pool.gateway_ref, prefix, f"within {prefix} of EIPPool/{pool.name}"
+        for target in (each.to for each in pool.forwards if each.to):
+            yield pool.gateway_ref, target, f"the target of a forward of EIPPool/{pool.name}"
+
+
+def without(pools: Iterable[PoolSpec], found: Iterable[Conflict]) -> list[PoolSpec]:
+    """Return the pools without the session addresses that are in conflict."""
+    dropped: dict[str, set[str]] = {}
+    for each in found:
+        dropped.setdefault(each.pool, set()).add(each.address)
+    return [
+        replace(pool, session_addresses=tuple(x for x in pool.session_addresses if x not in dropped[pool.name]))
+        if pool.name in dropped
+        else pool
+        for pool in pools
+    ]
