@@ -6,7 +6,7 @@ state, and `machine` the leader's own state.
 """
 
 from fsm.records.deleted import DeletedPool
-from fsm.records.machine import Condition, EdgeView, HistoryEntry, Identity, Notes, PoolRecord
+from fsm.records.machine import Condition, EdgeView, HistoryEntry, Identity, Notes, PoolRecord, ServiceChange
 from fsm.records.orders import (
     AgentBase,
     EdgePool,
@@ -85,6 +85,7 @@ __all__ = [
     "Request",
     "Reservation",
     "RetiredRoute",
+    "ServiceChange",
     "Silence",
     "StandbyAnswer",
     "SyncPeer",

@@ -66,6 +66,15 @@ class Condition:
 
 
 @dataclass(frozen=True, slots=True)
+class ServiceChange:
+    """A pool's service went down, or came `up`, at the Unix time `at_ms`."""
+
+    up: bool
+    at_ms: int
+    cause: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class PoolRecord:
     """The persistent state of one pool's state machine.
 
@@ -123,6 +132,8 @@ class PoolRecord:
     """A hash of the targets to which `service_passed_on` applies; empty if the pool has no health check."""
     had_second_node: bool = False
     """The pool's gateways are Kubernetes Nodes, and there have been at least two."""
+    service_changes: tuple[ServiceChange, ...] = ()
+    """The latest changes, oldest first; see `fsm.service_history`."""
 
     @property
     def id(self) -> MachineId:

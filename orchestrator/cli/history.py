@@ -12,11 +12,14 @@ from orchestrator.cli.fsm import read_dump, read_policy
 from orchestrator.cli.output import Format, structured, table
 from orchestrator.cli.status import status_now
 from orchestrator.status.history import day, summaries
+from orchestrator.status.units import duration
 
 app = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
 NEWEST = 200
 """History entries that etcd keeps per pool."""
 SHOWN = 20
+LONG_MS = 10_000
+"""Shorter outages are shown in milliseconds."""
 OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")]
 
 
@@ -32,7 +35,7 @@ def recent(
         str | None, typer.Option("--policy", metavar="NAMESPACE/NAME", help="List this egress policy's transitions.")
     ] = None,
 ) -> None:
-    """List past moves and requests, the newest last, each with its reason and the length of the outage.
+    """List past moves, requests and service failures, the newest last, with reason and length of the outage.
 
     A deleted pool stays in the list for 30 days, with what deleted it.
 
@@ -96,7 +99,9 @@ def _summaries(env: Environment, config: Path | None) -> list[dict[str, Any]]:
 
 
 def _outage(outage_ms: float | None) -> str:
-    return f"about {outage_ms:.0f} ms" if outage_ms else ""
+    if not outage_ms:
+        return ""
+    return f"about {outage_ms:.0f} ms" if outage_ms < LONG_MS else f"about {duration(round(outage_ms, -3))}"
 
 
 @app.command()

@@ -45,7 +45,7 @@ WARNINGS = frozenset(
         "the store refuses",
     }
 )
-ERRORS = frozenset({"store rejected"})
+ERRORS = frozenset({"service down", "store rejected"})
 """The events that `log_event` logs above info."""
 _TRANSITION_LEVELS: dict[object, str] = {PoolState.FAILURE_DETECTED: "warning", PoolState.STRANDED: "error"}
 

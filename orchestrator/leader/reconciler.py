@@ -12,6 +12,7 @@ from fsm.events import Event, PoolEvent
 from fsm.places import DesiredPlace, MachineId, MachinePlace
 from fsm.pool_view import PoolView
 from fsm.records import EdgePool, NodePool, PoolRecord
+from fsm.service_history import with_service_change
 from fsm.types import Instant, PoolState
 from orchestrator.leader import deleted_pools
 from orchestrator.leader.writes import Batch
@@ -68,7 +69,8 @@ class Settler:
             return next(requested, None) or next_event(current, view)
 
         step = core.settle(record, following, instant, counter)
-        after = observe(step.record, view)
+        after = with_service_change(observe(step.record, view), view, instant.wall_ms)
+        change = after.service_changes[-1] if after.service_changes != record.service_changes else None
         place = MachinePlace(*machine)
         writes = [write for write in step.effects if write.place != place or step.forgotten]
         if step.forgotten:
@@ -77,7 +79,8 @@ class Settler:
             writes.append(Write(place, after))
         base = self._cache.mod_revision(key)
         if behind and _only_records_a_failover(step, view):
-            return Batch(tuple(writes), machine, base, after.epoch, after.seq, more=True), step.epoch_counter
+            batch = Batch(tuple(writes), machine, base, after.epoch, after.seq, more=True, service_change=change)
+            return batch, step.epoch_counter
         desired = self._desired(machine, None if step.forgotten else after, view)
         if len(desired) > TOLD_AT_ONCE and step.forgotten:
             # Delete the record last: without it the remaining desired-state keys would be orphaned.
@@ -85,7 +88,8 @@ class Settler:
         writes += desired[:TOLD_AT_ONCE]
         if not writes:
             return None, counter
-        batch = Batch(tuple(writes), machine, base, after.epoch, after.seq, more=len(desired) > TOLD_AT_ONCE)
+        more = len(desired) > TOLD_AT_ONCE
+        batch = Batch(tuple(writes), machine, base, after.epoch, after.seq, more=more, service_change=change)
         return batch, step.epoch_counter
 
     def _overlaps_other_pool(self, machine: MachineId, view: PoolView) -> bool:

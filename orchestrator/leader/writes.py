@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from fsm.effects import Write
 from fsm.places import CounterPlace, MachineId, MachinePlace
+from fsm.records import ServiceChange
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,8 @@ class Batch:
     more: bool = False
     unchanged: tuple[tuple[str, int], ...] = ()
     """Other keys that must still be at these revisions (0: absent)."""
+    service_change: ServiceChange | None = None
+    """What the batch adds to the history of the pool's service, to be logged once it is committed."""
 
     @property
     def last_number(self) -> int:

@@ -18,7 +18,7 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import MAX_BYTES
 from orchestrator.daemon.clock import iso
 from orchestrator.notify import events, receivers
-from orchestrator.notify.changes import FLAP_WINDOW_MS, Debouncer, Observation, hold_down_s, observe
+from orchestrator.notify.changes import FLAP_WINDOW_MS, SETTLE_S, Debouncer, Observation, hold_down_s, observe
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, Transport
 from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.state import Delivery, Queued, SharedState
@@ -30,6 +30,8 @@ Json = dict[str, Any]
 TICK_S = 1.0
 POOLS_PER_TICK = 100
 """A larger site is examined less often in proportion, to keep the share of CPU time constant."""
+LOG_ONLY_SLOWDOWN = 6
+"""Such a site is examined this many times less often if it has no receivers."""
 LEADERLESS_S = 5.0
 """How long the last sender waits for a new leader before it carries on."""
 RETRY_S, MAX_RETRY_S = 5.0, 600.0
@@ -162,8 +164,8 @@ class Notifier:
         seen = None
         if self._clock.now() >= self._examine_s:
             status = await self._site.assessed()
-            self._examine_s = self._clock.now() + TICK_S * (len(status["pools"]) // POOLS_PER_TICK)
             seen = observe(status, self._state.value.reported, self._wall_ms())
+            self._examine_s = self._clock.now() + self._pause_s(seen)
             self._healthy = seen.snapshot.verdict == Word.OK
         state, now_ms = replace(self._state.value, sender=self._name), self._wall_ms()
         names = tuple(each.name for each in self._receivers if each.heartbeat_s is None)
@@ -178,6 +180,13 @@ class Notifier:
                 state = replace(state, reported=seen.snapshot)  # pools were added or deleted
         known = {name for each in state.queue for name in each.receivers} if self._problem else set()
         self._state.update(state.pruned({*names, *known}, now_ms), durable=bool(names or state.version))
+
+    def _pause_s(self, seen: Observation) -> float:
+        """Return how long the next examination can wait beyond a tick."""
+        pause_s = TICK_S * (len(seen.status["pools"]) // POOLS_PER_TICK)
+        if not self._receivers:
+            return pause_s * LOG_ONLY_SLOWDOWN
+        return min(pause_s, SETTLE_S) if seen.snapshot.differs_from(self._state.value.reported) else pause_s
 
     def _announce(self, change: Observation, hold_s: float) -> events.Event:
         event = events.describe(change, self._state.value.reported, self._new_id(), self._name, hold_s)

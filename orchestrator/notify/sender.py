@@ -12,6 +12,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextvars import ContextVar
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import certifi
@@ -23,6 +24,7 @@ from orchestrator.notify.jobs import Job, Result, is_http
 HTTP_TIMEOUT_S = (10, 20)
 """For connecting and for reading."""
 UNKNOWN_URL = "not a valid URL of a supported service"
+DEBIAN_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 WEBHOOK = "JSON webhook"
 _errors: ContextVar[list[str]] = ContextVar("errors")
 
@@ -112,7 +114,8 @@ class _ErrorCollector(logging.Handler):
 
 def _choose_certificates() -> None:
     """Use the same CAs for HTTPS and SMTP: the system's, or certifi's where it has none, as in the image."""
-    bundle = ssl.get_default_verify_paths().cafile or certifi.where()
+    system = str(DEBIAN_BUNDLE) if DEBIAN_BUNDLE.is_file() else None
+    bundle = ssl.get_default_verify_paths().cafile or system or certifi.where()
     os.environ["SSL_CERT_FILE"] = os.environ["REQUESTS_CA_BUNDLE"] = bundle
 
 

@@ -5,7 +5,7 @@ gateway, so that stale ones can be rejected. A plan is a failover that the leade
 carry out on its own.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from orchestrator.status.units import duration
@@ -40,9 +40,10 @@ def told(history: Sequence[Entry], *, wide: bool) -> list[str]:
 
 
 def summaries(machines: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Summarise each move, failover pause and deletion of the pools in `machines` (`fsm dump` JSON), oldest first."""
-    found = []
+    """Summarise the moves, failover pauses, deletions and service changes in `machines` (`fsm dump`), oldest first."""
+    found: list[dict[str, Any]] = []
     for machine in machines:
+        found += _service_summaries(machine["name"], machine.get("service_changes", ()), machine.get("state", ""))
         for story in _group_transitions(machine["history"]):
             first, last = story[0], story[-1]
             if all(entry["event"] in BOOKKEEPING for entry in story):
@@ -60,6 +61,20 @@ def summaries(machines: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
                 }
             )
     return sorted(found, key=lambda story: story["at"] or "")
+
+
+def _service_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: str) -> Iterator[dict[str, Any]]:
+    for change in changes:
+        yield {
+            "at": change["at"],
+            "machine": pool,
+            "what": "service up" if change["up"] else "service down",
+            "moved": False,
+            "outage_ms": change["down_ms"],
+            "why": change["cause"],
+            "state": state,
+            "phases_ms": {},
+        }
 
 
 def order(asked: Mapping[str, Any]) -> str:

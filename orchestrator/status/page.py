@@ -23,9 +23,11 @@ from fsm.records import PoolRecord
 from orchestrator.daemon.clock import iso
 from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.response_cache import Fresh
+from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
 from orchestrator.status.records import Reader
-from orchestrator.status.verdict import lost_pools, trouble, unconfirmed_pools, verdict
+from orchestrator.status.service_history import service_changes
+from orchestrator.status.verdict import displayed_states, lost_pools, trouble, unconfirmed_pools, verdict
 from orchestrator.status.view import stories
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import KeyValue
@@ -40,7 +42,7 @@ ANOTHER_NAME = b"Host not allowed. Use an IP address, a name without a dot, or a
 
 
 class Past:
-    """Cache of the latest moves, failover pauses and deletions across all pools, as in `bgplb history -o json`."""
+    """Cache of the latest moves, failover pauses and service changes of all pools, as in `bgplb history -o json`."""
 
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
@@ -52,13 +54,21 @@ class Past:
 
         The result is cached until a pool changes. Only the histories of the most recently changed pools are read.
         """
-        last = nlargest(STORIES, records, key=lambda record: record.since_ms)
-        seen = [(record.id, record.since_ms, record.seq) for record in last]
+        last = nlargest(STORIES, records, key=_changed_ms)
+        seen = [(record.id, _changed_ms(record), record.seq) for record in last]
         if seen != self._seen:
             reader = Reader(items, self._keys)
             newest_first = merge(*(_dump_entries(reader, record) for record in last), key=_revision, reverse=True)
-            self._stories, self._seen = summaries(islice(newest_first, STORIES)), seen
+            services = (
+                {"name": record.name, "state": record.state, "history": (), **service_changes(record, STORIES)}
+                for record in last
+            )
+            self._stories, self._seen = summaries([*islice(newest_first, STORIES), *services])[-STORIES:], seen
         return self._stories
+
+
+def _changed_ms(record: PoolRecord) -> int:
+    return max(record.since_ms, record.service_changes[-1].at_ms if record.service_changes else 0)
 
 
 def _dump_entries(reader: Reader, record: PoolRecord) -> Iterator[Json]:
@@ -79,6 +89,8 @@ def told(status: Json, happened: list[Json], by: str, now_ms: int) -> bytes:
         **status,
         "verdict": verdict(status),
         "stories": happened,
+        "states": displayed_states(status),
+        "exposures": exposures(status),
         "lost": lost_pools(status),
         "unconfirmed": list(unconfirmed_pools(status)),
         "troubles": {gateway["name"]: why for gateway in status["gateways"] if (why := trouble(gateway))},

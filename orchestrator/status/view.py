@@ -34,6 +34,7 @@ from orchestrator.status.availability import Availability
 from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import leaving, summary
 from orchestrator.status.records import Reader
+from orchestrator.status.service_history import service_changes
 from orchestrator.status.telemetry import add_telemetry
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.election import ROLE
@@ -71,7 +72,10 @@ def dump(
     reader = Reader(items, keys)
     found = reader.all(keys.below(MachinePlace, "pool"), PoolRecord).values()
     records = [record for record in found if pool in (None, record.name)]
-    machines = [{**machine(record), "history": _history(reader, record, history)} for record in records]
+    machines = [
+        {**machine(record), "history": _history(reader, record, history), **service_changes(record, history)}
+        for record in records
+    ]
     dumped: Json = {"schema": SCHEMA, "revision": revision, "age_ms": age_ms, "machines": machines}
     dumped |= leaving(reader, pool, history)
     if history:

@@ -1,11 +1,13 @@
 """Real receivers on loopback: an HTTP server and an SMTP server, both with optional TLS."""
 
+import ctypes
 import email
 import email.policy
 import json
 import socketserver
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -35,7 +37,7 @@ class Serving:
 
 
 class HttpReceiver(Serving, ThreadingHTTPServer):
-    """Answers with `status`. A request for /slow is not answered before `release` is set."""
+    """Answers with `status`. A request for /slow is never answered."""
 
     def __init__(self, tls=None, address="127.0.0.1"):
         super().__init__((address, 0), HttpHandler)
@@ -64,6 +66,7 @@ class HttpHandler(BaseHTTPRequestHandler):
         self.server.requests.append(Request(time.time(), self.command, self.path, body))
         if self.path.startswith("/slow"):
             self.server.release.wait(60)
+            return
         self.send_response(status)
         self.send_header("Content-Length", str(len(answer)))
         self.end_headers()
@@ -97,3 +100,33 @@ class SmtpHandler(socketserver.StreamRequestHandler):
                 self.server.mails.append(email.message_from_bytes(data, policy=email.policy.default))
             answers = {b"EHLO": b"250-test\r\n250 AUTH PLAIN", b"AUTH": b"235 ok", b"QUIT": b"221 bye"}
             self.wfile.write(answers.get(verb, b"250 ok") + b"\r\n")
+
+
+class LoopbackDns(Serving, socketserver.UDPServer):
+    """Resolves every name to 127.0.0.1. It needs port 53, and so a network namespace."""
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 53), DnsHandler)
+        self.start(None)
+
+
+class DnsHandler(socketserver.BaseRequestHandler):
+    def handle(self):
+        query, sock = self.request
+        question = query[12 : query.index(0, 12) + 5]
+        is_ipv4 = question.endswith(bytes.fromhex("0001 0001"))
+        answer = bytes.fromhex("c00c 0001 0001 00000000 0004 7f000001") * is_ipv4
+        header = query[:2] + bytes.fromhex(f"8180 0001 {is_ipv4:04x} 0000 0000")
+        sock.sendto(header + question + answer, self.client_address)
+
+
+def inside(pid, server, *arguments):
+    """Create a server in the network namespace of a test's own machine."""
+
+    def create():
+        with open(f"/proc/{pid}/ns/net") as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+        return server(*arguments)
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(create).result()

@@ -4,24 +4,29 @@
 """
 
 import asyncio
+import gzip
 import json
 import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from fsm.records import Request
-from fsm.records.forwarding import PortMapping
+from fsm.records import HealthCheck, Request
+from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.telemetry import Flow, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
+from orchestrator.daemon.clock import wall_ms
+from orchestrator.status import view
+from orchestrator.status.page import Past, told
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.records import encode
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, free_ports, running
+from tests.leader.model import WEB, group, settled
 from tests.wiring.box import BGPLB, REPOSITORY
 from tests.wiring.browser import Page, browser
 from tests.wiring.crowd import KEYS, Crowd
@@ -47,6 +52,20 @@ MANY = """(() => {
   return found;
 })()"""
 """With many pools, the busiest get a table, and a sum that lacks some is a lower bound."""
+BROKEN_WORDS = """(() => {
+  const texts = document.createTreeWalker(document.querySelector("main"), NodeFilter.SHOW_TEXT), found = [];
+  while (texts.nextNode()) {
+    for (const word of texts.currentNode.data.matchAll(/[\\w.:]+/g)) {
+      const range = new Range();
+      range.setStart(texts.currentNode, word.index);
+      range.setEnd(texts.currentNode, word.index + word[0].length);
+      if (new Set([...range.getClientRects()].map((box) => box.top)).size > 1) found.push(word[0]);
+    }
+  }
+  const clipped = [...document.querySelectorAll("section")].filter((one) => one.scrollWidth > one.clientWidth);
+  return [...found, ...clipped.map((one) => one.firstChild.innerText)];
+})()"""
+"""The words that span two lines, and the sections that need scrolling."""
 AS_HTML = "(() => { try { document.body.innerHTML = '<b>'; } catch (error) { return error.name; } })()"
 
 
@@ -149,9 +168,36 @@ async def shows_telemetry(scene: Scene, page: Page) -> None:
     assert await page.run(MANY) == [False, True]
     await page.picture(360, 800)
     assert await page.run("document.documentElement.scrollWidth") <= 360
+    await page.picture(1280, 800)
+    assert await page.run(BROKEN_WORDS) == []
     if PICTURE:
         await asyncio.sleep(3)
         (REPOSITORY / PICTURE).write_bytes(await page.picture(1280, 800))
+
+
+async def shows_a_dead_service(page: Page, folder: Path) -> None:
+    """The page's data comes from a leader whose exposed service has stopped."""
+    mapping = PortMapping("", "tcp", 443, 443, "10.79.0.1")
+    forward = Forward("10.79.0.1", "tcp", 443, 443, "192.168.100.120", 8443)
+    spec = replace(WEB, name="expose-tcp-443", addresses=("10.79.0.1/32",))
+    world, leader = await settled(group(), replace(spec, health_check=HealthCheck("10.79.0.1", 443)))
+    for gateway in world.gateways.values():
+        gateway.service = "failing"
+    await world.round(leader, ticks=8)
+    before = dict(world.server.items)
+    world.obey()
+    items = world.server.items
+    status = view.status(items, KEYS, view.known_from(before, items, KEYS), revision=1, age_ms=0)
+    status["pools"][0] |= {"port_mappings": [asdict(mapping)], "forwards": [asdict(forward)]}
+    stories = Past(KEYS).stories(items, [world.machine(spec.name)])
+    data = gzip.decompress(told(status | {"notes": ["a remark"]}, stories, "orch-1", wall_ms())).decode()
+    await page.run(f"show({data}); receivedAt = Infinity")
+    (folder / "outage.png").write_bytes(await page.picture(1280, 800))
+    text = " ".join((await page.run("document.body.innerText")).split())
+    assert "edge:443/tcp 192.168.100.120:8443 not served expose-tcp-443" in text
+    assert "ServiceDown" in await page.run("byId('pools').innerText") and "ActiveHealthy" not in text
+    assert "Note: a remark" in text and "expose-tcp-443 service down" in text
+    assert await page.run(BROKEN_WORDS) == []
 
 
 async def runs_nothing(scene: Scene, page: Page) -> None:
@@ -181,5 +227,6 @@ async def test_the_page_follows_runs_nothing_and_says_when_it_is_old(etcd: EtcdC
             shown = await page.run("document.body.innerText")
             assert "No update from orch-1 for " in shown and "s ago: DEGRADED: " in shown
             assert "; 3 of 3 pools served" in shown
+            await shows_a_dead_service(page, tmp_path)
     finally:
         await store.close()

@@ -1,0 +1,47 @@
+"""Lists where each forwarded port leads, for the live page."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from fsm.records.forwarding import socket_text
+
+Json = dict[str, Any]
+
+
+def exposures(status: Json) -> list[Json]:
+    """Return the `public` address and ports, the `target` and the `pool` of each forwarded port range in a status."""
+    return [
+        {"public": public, "target": target, "pool": pool["name"]}
+        for pool in status["pools"]
+        for public, target in _paths(pool.get("port_mappings", ()), pool.get("forwards", ()))
+    ]
+
+
+def _paths(mappings: list[Json], forwards: list[Json]) -> Iterator[tuple[str, str]]:
+    """Yield (public, target) for each port mapping, and for each forward that clients reach without one."""
+    for mapping in mappings:
+        followed = [forward for forward in forwards if _leads_to(mapping, forward)]
+        for forward in followed:
+            first, last = max(mapping["port"], forward["port"]), min(mapping["end_port"], forward["end_port"])
+            yield _public(mapping, first, last), _target(forward, first, last)
+        if not followed:
+            ports = mapping["port"], mapping["end_port"]
+            yield _public(mapping, *ports), socket_text(mapping["to"], *ports)
+    for forward in forwards:
+        if not any(_leads_to(mapping, forward) for mapping in mappings):
+            ports = forward["port"], forward["end_port"]
+            yield _public(forward, *ports), _target(forward, *ports)
+
+
+def _leads_to(mapping: Json, forward: Json) -> bool:
+    same = (mapping["to"], mapping["protocol"]) == (forward["address"], forward["protocol"])
+    return bool(same and mapping["port"] <= forward["end_port"] and forward["port"] <= mapping["end_port"])
+
+
+def _public(rule: Json, first: int, last: int) -> str:
+    return f"{socket_text(rule['address'] or 'edge', first, last)}/{rule['protocol']}"
+
+
+def _target(forward: Json, first: int, last: int) -> str:
+    shift = forward["to_port"] - forward["port"]
+    return socket_text(forward["to"] or "gateway", first + shift, last + shift)

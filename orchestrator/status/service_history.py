@@ -1,0 +1,20 @@
+"""Serialises the times that a pool's service went down and up, for `fsm dump` and the live page."""
+
+from typing import Any
+
+from fsm.records import PoolRecord
+from orchestrator.daemon.clock import iso
+
+
+def service_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
+    """Return the last `limit` times that a pool's service went down or up as `service_changes`, if there are any."""
+    changes = [
+        {
+            "at": iso(change.at_ms),
+            "up": change.up,
+            "cause": change.cause,
+            "down_ms": max(change.at_ms - before.at_ms, 0) if change.up and before is not None else None,
+        }
+        for before, change in zip((None, *record.service_changes), record.service_changes, strict=False)
+    ]
+    return {"service_changes": changes[-limit:]} if changes and limit else {}

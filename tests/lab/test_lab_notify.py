@@ -1,0 +1,77 @@
+"""In the home network, each failure and each repair is one message. Run with -s to see the delays."""
+
+import json
+import threading
+import time
+from contextlib import contextmanager, suppress
+
+import pytest
+from bgplb_lab.control import wait_for
+from bgplb_lab.home import SERVICE_HOST
+
+from orchestrator.daemon.admin_client import AdminError, ask
+from orchestrator.notify.changes import SETTLE_S
+from orchestrator.status.verdict import verdict
+from tests.lab.home import ECHO, home_lab
+from tests.notify.receivers import HttpReceiver, inside
+
+pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+
+POOL, WITHIN_S = "expose-tcp-443", 10
+
+
+@contextmanager
+def verdict_changes(socket):
+    """Yield a growing list of (Unix time, verdict), sampled five times a second."""
+    changes, done = [], threading.Event()
+
+    def sample():
+        while not done.wait(0.2):
+            with suppress(AdminError):
+                word = verdict(ask(socket, {"cmd": "status"}))["word"]
+                if not changes or changes[-1][1] != word:
+                    changes.append((time.time(), word))
+
+    thread = threading.Thread(target=sample)
+    thread.start()
+    try:
+        yield changes
+    finally:
+        done.set()
+        thread.join()
+
+
+def test_a_power_cut_a_stopped_service_and_their_repairs_are_one_message_each(run_id):
+    with home_lab(f"{run_id}nt") as lab, inside(lab.pid("orch-1"), HttpReceiver) as web:
+        assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
+        lab.wait_until_ok()
+        time.sleep(SETTLE_S + 2)
+        for path in ("/slow", "/hook"):
+            assert lab.bgplb("notify", "add", web.url + path).returncode == 0
+        owner, delays = lab.owner(), {}
+
+        def message_after(what, action, word):
+            before = len(web.at("/hook"))
+            action()
+            request = wait_for(what, lambda: next(iter(web.at("/hook")[before:]), None), 90)
+            print(request.json["title"], request.json["message"], changes, sep="\n")
+            assert request.json["event"]["verdict"] == word == changes[-1][1]
+            delays[what] = round(request.at_s - changes[-1][0], 1)
+            return request.json["event"]
+
+        def service(verb):
+            return lambda: lab.command(SERVICE_HOST, {"cmd": verb, "name": "echo-tcp"})
+
+        with verdict_changes(lab.socket_in("orch-1", "/run/bgplb/orch-1.sock")) as changes:
+            (move,) = message_after("power cut", lambda: lab.power_off(owner), "DEGRADED")["moves"]
+            assert (move["previous_owner"], move["owner"], move["pools"]) == (owner, lab.owner(), [POOL])
+            assert web.at("/slow") and lab.ask(), "a receiver hangs, and clients are served"
+            assert message_after("power on", lambda: lab.power_on(owner), "OK")["recovered_gateways"] == [owner]
+            assert "ServiceDown" in message_after("service stopped", service("stop"), "OUTAGE")["reasons"][0]
+            assert message_after("service started", service("start"), "OK")["recovered_pools"] == [POOL]
+        time.sleep(2 * SETTLE_S)
+        print(f"seconds from the verdict to the message: {delays}")
+        assert len(web.at("/hook")) == 4 and max(delays.values()) < WITHIN_S
+        print(lab.bgplb("history").stdout, lab.bgplb("notify", "list").stdout)
+        stories = json.loads(lab.bgplb("history", "-o", "json").stdout)["stories"]
+        assert [each["what"] for each in stories if not each["moved"]][-2:] == ["service down", "service up"]
