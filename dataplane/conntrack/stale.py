@@ -8,10 +8,8 @@ from ipaddress import ip_address
 
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.wire import Connection
-from fsm.records.forwarding import PortRule
+from fsm.records.forwarding import Forward, PortRule
 
-_DESTINATION_NAT = 0x20
-"""IPS_DST_NAT"""
 _NUMBERS = {"tcp": wire.TCP, "udp": wire.UDP}
 
 
@@ -23,13 +21,15 @@ def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Co
 
     def outdated(flow: Connection) -> bool:
         actual = str(ip_address(flow.answering)), int.from_bytes(flow.answering_port)
-        if _target(before, flow, own) != actual:
+        former = _target(before, flow, own)
+        # A forward owns its address, so the flow is ours even if a container's rule gave it another destination.
+        if former is None or (former != actual and not isinstance(before[0], Forward)):
             return False
         wanted = _target(now, flow, own)
-        return wanted is None or (wanted != actual and flow.protocol == wire.UDP)
+        return wanted is None or (wanted not in (former, actual) and flow.protocol == wire.UDP)
 
     if set(before) - set(now):
-        query.delete(list(filter(outdated, query.entries(_DESTINATION_NAT, _DESTINATION_NAT))))
+        query.delete(list(filter(outdated, query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT))))
 
 
 def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None:
@@ -39,7 +39,7 @@ def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None
     alive. `own` lists this host's addresses.
     """
     if rules:
-        unanswered = query.entries(0, _DESTINATION_NAT | wire.SEEN_REPLY)
+        unanswered = query.entries(0, query.DESTINATION_NAT | wire.SEEN_REPLY)
         query.delete([flow for flow in unanswered if _target(rules, flow, own)])
 
 

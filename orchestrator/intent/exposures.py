@@ -12,7 +12,7 @@ from typing import Any
 
 from fsm.overlap import meet, span
 from fsm.records import PoolSpec
-from fsm.records.forwarding import PortMapping, socket_text
+from fsm.records.forwarding import HOST, NO_CHECK, PortMapping, socket_text
 from orchestrator.config.problems import quoted
 from orchestrator.intent.forwarding import unicast
 from orchestrator.intent.loader import Intent
@@ -184,19 +184,38 @@ def manifest(name: str, group: str, mapping: PortMapping) -> Json:
     return {"apiVersion": API_VERSION, "kind": "EIPPool", "metadata": {"name": name}, "spec": spec}
 
 
-def configured(document: Json, target: tuple[str, int], settings: Json, http_path: str | None) -> Json:
+def configured(
+    document: Json, target: tuple[str, int], settings: Json, http_path: str | None, http: Json | None = None
+) -> Json:
     """Return a copy of a `bgplb expose` manifest that forwards to `target`, an (address, port) pair.
 
-    Values in `settings` other than None override fields of its `forwards` entry. `http_path` sets an HTTP health check.
+    Values in `settings` other than None override fields of its `forwards` entry; turning the check off also removes an
+    earlier HTTP check. `http_path` sets an HTTP health check, and values in `http` other than None override its fields.
+    Raises ValueError if there is no such check for them.
     """
-    spec = dict(document["spec"])
+    spec, settings, http = dict(document["spec"]), _given(settings), _given(http or {})
     forward = spec["forwards"][0] | {"to": target[0] or None, "toPort": target[1]}
-    forward |= {key: value for key, value in settings.items() if value is not None}
-    spec["forwards"] = [{key: value for key, value in forward.items() if value is not None}]
+    if settings.get("check") in (HOST, NO_CHECK):
+        forward["udpRequest"] = None
+    if settings.get("check") == NO_CHECK:
+        spec.pop("healthCheck", None)
+    spec["forwards"] = [_given(forward | settings)]
+    check = spec.get("healthCheck") or {}
     if http_path is not None:
-        check = {"address": forward["address"], "port": forward["port"], "path": http_path}
-        spec["healthCheck"] = (spec.get("healthCheck") or {}) | check
+        check = check | {"address": forward["address"], "port": forward["port"], "path": http_path}
+    if http and "path" not in check:
+        raise ValueError("--http-host and --verify-certificate need --http-path or --https-path")
+    if http.get("scheme") == "HTTP":  # the default
+        check, http = check | {"scheme": None, "verifyCertificate": None}, http | {"scheme": None}
+    if check:
+        before_s = check.get("intervalSeconds", forward.get("checkIntervalSeconds"))
+        interval_s = settings.get("checkIntervalSeconds", before_s)
+        spec["healthCheck"] = _given(check | http | {"intervalSeconds": interval_s})
     return document | {"spec": spec}
+
+
+def _given(fields: Json) -> Json:
+    return {key: value for key, value in fields.items() if value is not None}
 
 
 def ip_version(addresses: Iterable[str], *, ipv6: bool) -> int:

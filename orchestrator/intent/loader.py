@@ -85,6 +85,8 @@ class Intent:
         encoded = encoded.replace(b',"port_mappings":[],"forwards":[],"proxy_neighbors":false', b"")  # newer defaults
         encoded = encoded.replace(b',"cordoned":{},"nodes_not_ready":[]', b"")  # only set with Kubernetes
         encoded = encoded.replace(b',"pods":null', b"")
+        encoded = encoded.replace(b',"check_interval_s":2}', b"}")
+        encoded = encoded.replace(b',"tls":false,"verify_certificate":false', b"")
         encoded = encoded.replace(b',"shared_ports":[],"services":null', b"")
         # No manifest sets this field, and replicas of earlier versions hash the specs without it.
         return sha256(encoded.replace(b',"deleted_by":""', b"")).hexdigest()[:12]

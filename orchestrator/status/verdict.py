@@ -71,6 +71,8 @@ class Reason(NamedTuple):
     """It explains why a pool is not served, or may not be. Such reasons precede all others."""
 
 
+UNCHECKED = "unchecked"
+"""A pool's `health_check` in the status JSON if its gateway forwards to a service whose check is turned off."""
 OLD_MS = 5000
 """Age beyond which a cached copy of the store is stale."""
 
@@ -167,6 +169,13 @@ def _notes(found: Json) -> list[str]:
                 notes.append(condition["message"])
             elif condition["type"] in INFORMATIONAL_CONDITIONS - {MANUAL}:
                 names.setdefault(condition["message"], []).append(pool["name"])
+        if pool.get("health_check") == UNCHECKED:
+            names.setdefault("the service is not checked", []).append(pool["name"])
+        if host := pool.get("client_address_needs"):
+            notes.append(
+                f"{pool['name']}: the service on {host} sees the address of {pool['owner']} instead of its clients'; "
+                f"to change that, run: bgplb pool move {pool['name']} --to {host} --reason TEXT"
+            )
         if gone := pool.get("service_lost_on"):
             command = f"bgplb pool accept {pool['name']} --reason TEXT"
             notes.append(f"if the service was removed from {few(gone)} on purpose, run: {command}")

@@ -1,6 +1,7 @@
 """`bgplb expose` on a manifest folder. Packets are tested in tests/lab/test_lab_expose.py."""
 
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 import typer.main
@@ -62,11 +63,40 @@ def test_add_repeat_change_and_remove(folder):
         assert files(folder) == before
 
 
+def test_checks_are_slowed_secured_and_turned_off(folder):
+    def pool(options):
+        expose(folder, f"{WEB} {options}")
+        return read_now(folder).pools[0]
+
+    assert pool("--check-interval 30").forwards[0].check_interval_s == 30
+    https = HealthCheck("10.79.0.1", 443, "/up", "www.example.com", 30, tls=True)
+    assert pool("--https-path /up --http-host www.example.com").health_check == https
+    assert pool("--verify-certificate").health_check == replace(https, verify_certificate=True)
+    assert pool("--http-path /up --check-interval 5").health_check == replace(https, interval_s=5, tls=False)
+    assert pool("--check none").check_disabled
+    env = Environment(etc=folder.parent, run=folder.parent)
+    assert "not checked" in CliRunner().invoke(app, ["expose", "list"], obj=env).output
+    assert not pool("--check every-port").check_disabled
+    expose(folder, "53/udp --to gateway --udp-request 00")
+    expose(folder, "53/udp --to gateway --check none")
+
+
+@pytest.mark.parametrize(
+    ("words", "warned"), [("2200 --to 192.168.1.20:22", True), ("22 --to gateway", False), (WEB, False)]
+)
+def test_exposing_ssh_on_another_host_warns_of_the_shared_address(folder, words, warned):
+    assert ("PerSourcePenaltyExemptList" in expose(folder, f"{words} --address 203.0.113.11")) == warned
+
+
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [
         ("0/tcp --to gateway", 3, "within 1 to 65535"),
         ("90-80/udp --to gateway", 3, "ascending"),
+        ("80 --to gateway --http-path / --https-path /", 3, "either --http-path or --https-path"),
+        ("80 --to gateway --http-host www.example.com", 3, "need --http-path or --https-path"),
+        ("80 --to gateway --https-path / --verify-certificate", 3, "verifyCertificate"),
+        ("80/udp --to gateway --https-path /", 3, "--https-path needs a TCP port"),
         ("80/sctp --to gateway", 3, "tcp or udp"),
         ("80 --to nas.example:80", 3, "must be a unicast IP address"),
         ("80 --to 224.0.0.1", 3, "must be a unicast IP address"),

@@ -234,3 +234,10 @@ def forward(fields):
 )
 def test_a_common_mistake_gets_its_fix(text, advice):
     assert advice in refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": text})[0]
+
+
+def test_default_check_settings_keep_the_digest_of_earlier_releases():
+    checks = (
+        "  healthCheck: {address: 192.0.2.10, port: 80}\n  forwards: [{address: 192.0.2.10, protocol: TCP, port: 80}]"
+    )
+    assert read({"a.yaml": f"{EDGE_GATEWAY}---\n{POOL}{checks}\n"}).digest() == "ccb75c7f1c2a"

@@ -22,6 +22,7 @@ class Exposure:
     target: tuple[str, int]
     settings: Json
     http_path: str | None
+    http: Json | None = None
 
 
 @dataclass(frozen=True)
@@ -55,6 +56,32 @@ class Change:
         )
 
 
+def http_check(http_path: str | None, https_path: str | None, host: str | None, *, verify: bool | None) -> Json:
+    """Return the fields of `healthCheck` that these options give. Raises ValueError if they contradict each other."""
+    if http_path is not None and https_path is not None:
+        raise ValueError("give either --http-path or --https-path")
+    scheme = "HTTP" if http_path is not None else "HTTPS" if https_path is not None else None
+    path = https_path if http_path is None else http_path
+    fields = {"path": path, "scheme": scheme, "host": host, "verifyCertificate": verify}
+    return {key: value for key, value in fields.items() if value is not None}
+
+
+def requested(
+    ranges: Sequence[Ports], targets: Sequence[tuple[str, int]], settings: Json, udp_request: str | None, http: Json
+) -> list[Exposure]:
+    """Return an exposure for each range, with the check options that suit its protocol. Raises ValueError."""
+    protocols = {each.protocol for each in ranges}
+    if http and "tcp" not in protocols:
+        option = "--https-path" if http.get("scheme") == "HTTPS" else "--http-path"
+        raise ValueError(f"{option} needs a TCP port; for UDP there is --udp-request")
+    found = []
+    for each, target in zip(ranges, targets, strict=True):
+        request = udp_request if each.protocol == "udp" or "udp" not in protocols else None
+        get = http if each.protocol == "tcp" else {}
+        found.append(Exposure(each, target, settings | {"udpRequest": request}, get.get("path"), get))
+    return found
+
+
 def plan(
     folder: Folder, group: EdgeGatewaySpec, wanted: Sequence[Exposure], addresses: Addresses, own: set[str]
 ) -> list[Change]:
@@ -84,7 +111,7 @@ def plan(
             document = exposures.manifest(_free_name(folder, mapping), group.name, mapping)
             reserved.append(private)
         name = document["metadata"]["name"]
-        manifests[name] = exposures.configured(document, each.target, each.settings, each.http_path)
+        manifests[name] = exposures.configured(document, each.target, each.settings, each.http_path, each.http)
     before, after = {pool.name: pool for pool in folder.intent.pools}, folder.preview_all(manifests)
     return [Change(each, after[name], before.get(name), folder.content(name)) for name, each in manifests.items()]
 

@@ -13,11 +13,12 @@ from typer.core import TyperGroup
 
 from fsm.listing import few
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
 from orchestrator.cli.expose import adding, removal, selection, server
 from orchestrator.cli.expose.folder import Folder, locate, locked, render
 from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome
-from orchestrator.cli.expose.report import report, rows
+from orchestrator.cli.expose.report import report, rows, shared_source_warning
 from orchestrator.cli.host_setup import OpenFirewallOption
 from orchestrator.cli.output import Format, structured, table
 from orchestrator.cli.status import OutputOption, status_now
@@ -60,6 +61,7 @@ class Check(StrEnum):
     EVERY_PORT = "every-port"
     FIRST_PORT = "first-port"
     HOST = "host"
+    NONE = "none"
 
 
 Address = Annotated[
@@ -99,9 +101,25 @@ def add(
     address: Address = None,
     ipv6: Ipv6 = False,
     check: Annotated[
-        Check | None, typer.Option(metavar="WHAT", help="What must be up: every-port (default), first-port or host.")
+        Check | None,
+        typer.Option(metavar="WHAT", help="What must be up: every-port (default), first-port or host; none: no check."),
+    ] = None,
+    check_interval: Annotated[
+        int | None,
+        typer.Option(metavar="SECONDS", min=1, max=MAX_CHECK_INTERVAL_S, help="Time between two checks. Default: 2."),
     ] = None,
     http_path: Annotated[str | None, typer.Option(metavar="PATH", help="Also check by HTTP GET, without TLS.")] = None,
+    https_path: Annotated[str | None, typer.Option(metavar="PATH", help="Also check by HTTPS GET.")] = None,
+    http_host: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Host header and TLS server name of the GET.")
+    ] = None,
+    verify_certificate: Annotated[
+        bool | None,
+        typer.Option(
+            "--verify-certificate/--no-verify-certificate",
+            help="Require a trusted certificate for --http-host. Default: any certificate passes.",
+        ),
+    ] = None,
     udp_request: Annotated[
         str | None, typer.Option(metavar="HEX", help="A datagram to which the UDP service must reply.")
     ] = None,
@@ -127,20 +145,16 @@ def add(
       bgplb expose 80,443/tcp --to 192.168.1.20:8080,8443
       bgplb expose 53/tcp+udp --to 192.168.1.53
       bgplb expose 80/tcp --to gateway:8080 --http-path /healthz
+      bgplb expose 443/tcp --to 192.168.1.20 --https-path / --http-host www.example.com
       bgplb expose 10000-10100/udp --to 192.168.1.30 --check host
       bgplb expose 22/tcp --to 192.168.1.20 --address 203.0.113.11
     """
     env = environment(ctx)
     with _user_input():
         ranges = exposures.parse_port_list(ports)
-        protocols = {each.protocol for each in ranges}
-        if http_path is not None and "tcp" not in protocols:
-            raise ValueError("--http-path needs a TCP port; for UDP there is --udp-request")
-        wanted = []
-        for each, target in zip(ranges, exposures.parse_targets(to, ranges), strict=True):
-            request = udp_request if each.protocol == "udp" or "udp" not in protocols else None
-            settings = {"check": check and check.title().replace("-", ""), "udpRequest": request}
-            wanted.append(adding.Exposure(each, target, settings, http_path if each.protocol == "tcp" else None))
+        settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
+        get = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)
+        wanted = adding.requested(ranges, exposures.parse_targets(to, ranges), settings, udp_request, get)
         public = exposures.parse_address("--address", address)
         private = exposures.parse_address("--pool-address", pool_address)
         if private and len(ranges) > 1:
@@ -159,6 +173,8 @@ def add(
         changed = adding.save(folder, changes)
     for change in changes:
         print(f"{folder.file_of(change.spec.name)}: {change.summary}")
+    for warning in dict.fromkeys(filter(None, (shared_source_warning(each.spec) for each in changes))):
+        print(f"warning: {warning}", file=sys.stderr)
     if changed:
         server.note_other_orchestrators(env)
     specs = [each.spec for each in changes]

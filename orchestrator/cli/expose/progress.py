@@ -9,12 +9,12 @@ from pathlib import Path
 
 from fsm.availability import blocks
 from fsm.records import PathFault, PoolSpec
-from fsm.records.forwarding import FIRST_PORT, HOST, Forward
+from fsm.records.forwarding import CHECK_INTERVAL_S, FIRST_PORT, HOST, NO_CHECK, Forward, PortRule
 from fsm.types import Probe
 from orchestrator.cli.environment import CliError, Environment, Exit
 from orchestrator.cli.status import status_now
 from orchestrator.intent.exposures import Json
-from orchestrator.status.verdict import Word, verdict
+from orchestrator.status.verdict import UNCHECKED, Word, verdict
 
 POLL_S = 0.5
 SETTLE_S = 6.0
@@ -50,7 +50,7 @@ def find(status: Json, name: str) -> Json | None:
 def outcome(status: Json, spec: PoolSpec) -> Outcome:
     """Determine from the site's status whether the pool's port forward works. Other pools' faults are ignored."""
     pool, stated = find(status, spec.name), {"port_mappings": spec.port_mappings, "forwards": spec.forwards}
-    if pool is None or any(pool.get(key, []) != list(map(asdict, rules)) for key, rules in stated.items()):
+    if pool is None or not all(_shows(pool.get(key, []), rules) for key, rules in stated.items()):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
     edges, gateways = (list(_hosts(status[role], spec)) for role in ("edges", "gateways"))
     judged = verdict(status | {"pools": [pool], "edges": edges, "gateways": gateways})
@@ -60,10 +60,17 @@ def outcome(status: Json, spec: PoolSpec) -> Outcome:
     if check == Probe.FAILING or any(h in on_path and (f["certain"] or f["kind"] == "dropped") for h, f in faults):
         state = State.DOWN
     else:
-        confirmed = check == Probe.PASSING and all(edge["agent"] == "fresh" for edge in edges)
+        confirmed = check in (Probe.PASSING, UNCHECKED) and all(edge["agent"] == "fresh" for edge in edges)
         state = State.SERVED if confirmed and judged["word"] in (Word.OK, Word.DEGRADED) else State.PENDING
     reasons = tuple(judged["reasons"]) or (() if state is State.SERVED else (judged["text"],))
     return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING)
+
+
+def _shows(shown: Sequence[Json], rules: Sequence[PortRule]) -> bool:
+    """Return whether the status lists exactly these rules. An older orchestrator omits the fields that it lacks."""
+    return len(shown) == len(rules) and all(
+        asdict(rule) | each == asdict(rule) for each, rule in zip(shown, rules, strict=True)
+    )
 
 
 def _hosts(hosts: list[Json], spec: PoolSpec) -> Iterator[Json]:
@@ -113,13 +120,23 @@ def _is_changing(before: Outcome, now: Outcome) -> bool:
 
 
 def check_text(spec: PoolSpec, forward: Forward) -> str:
-    """Describe what a port forward's health check tests, such as "a TCP connect to the port"."""
+    """Describe what a port forward's health checks test, such as "a TCP handshake with the port"."""
+    check, texts = spec.health_check, [] if forward.check == NO_CHECK else [_port_check_text(forward)]
+    if check and check.path and forward.protocol == "tcp":
+        trust = ", with a trusted certificate" if check.verify_certificate else ", with any certificate"
+        texts.append(f"HTTPS GET {check.path}{trust}" if check.tls else f"GET {check.path}")
+    elif check and not texts:
+        texts.append(f"the pool's healthCheck of port {check.port}")
+    every = "" if forward.check_interval_s == CHECK_INTERVAL_S else f", every {forward.check_interval_s} s"
+    return ", and ".join(texts) + every if texts else "not checked"
+
+
+def _port_check_text(forward: Forward) -> str:
     ports = "the port" if len(forward.ports) == 1 else "the first port" if forward.check == FIRST_PORT else "every port"
     if forward.check == HOST:
         return "only that the host is up"
     if forward.protocol == "tcp":
-        path = spec.health_check.path if spec.health_check else ""
-        return f"a TCP connect to {ports}" + (f", and GET {path}" if path else "")
+        return f"a TCP handshake with {ports}"
     if forward.udp_request:
         return f"a reply from {ports}"
     return f"only that the host is up, and no ICMP error from {ports.replace('every', 'any')}"

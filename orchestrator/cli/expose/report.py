@@ -5,10 +5,20 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, replace
 
 from fsm.records import EdgeGatewaySpec, PoolSpec
-from fsm.records.forwarding import HOST
+from fsm.records.forwarding import HOST, NO_CHECK
 from orchestrator.cli.environment import CliError, Exit
 from orchestrator.cli.expose.progress import Outcome, State, check_text
 from orchestrator.intent.exposures import Json
+
+_BANS = "so a few failed logins lock out everyone. Exempt the gateways in PerSourcePenaltyExemptList, fail2ban and ufw"
+_TRUSTS = "which the service may trust as part of its LAN"
+_SHARED_SOURCE = {
+    **dict.fromkeys((22, 2222), _BANS),
+    **dict.fromkeys((25, 465, 587), f"{_TRUSTS}, and so relay mail for anyone"),
+    53: f"{_TRUSTS}, and so resolve names for anyone",
+    3306: "so one client's aborted connections block all others; see max_connect_errors",
+}
+"""By well-known port, the harm when all clients have one source address."""
 
 
 def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, own: Collection[str]) -> None:
@@ -22,9 +32,13 @@ def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, 
     served = [(spec, result) for spec, result in results if result.state is State.SERVED]
     for spec, result in served:
         (forward,) = spec.forwards
-        print(f"{_route(spec, group)} is served by {result.owner}; standby: {result.standby or 'none'}")
-        print(f"Checked from the gateways: {check_text(spec, forward)}.")
-        if forward.protocol == "udp" and not forward.udp_request and forward.check != HOST:
+        verb = "forwarded" if spec.check_disabled else "served"
+        print(f"{_route(spec, group)} is {verb} by {result.owner}; standby: {result.standby or 'none'}")
+        if spec.check_disabled:
+            print("The service is not checked: if it stops, the status stays OK and the pool does not move.")
+        else:
+            print(f"Checked from the gateways: {check_text(spec, forward)}.")
+        if forward.protocol == "udp" and not forward.udp_request and forward.check not in (HOST, NO_CHECK):
             print("A hung or firewalled UDP service passes that check; --udp-request makes it require a reply.")
     for address in dict.fromkeys(spec.port_mappings[0].address for spec, _ in served):
         extra = address and address not in own
@@ -36,6 +50,15 @@ def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, 
         down = any(result.state is State.DOWN for _, result in failed)
         lines = [line for spec, result in failed for line in _failure(spec, group, result)]
         raise CliError(Exit.CHECK_FAILED if down else Exit.TIMED_OUT, "\n".join(lines))
+
+
+def shared_source_warning(spec: PoolSpec) -> str:
+    """Return a warning if the service sees all clients at one address, and its port suggests that this does harm."""
+    forward = spec.forwards[0]
+    harm = _SHARED_SOURCE.get(forward.to_port) or _SHARED_SOURCE.get(forward.port)
+    if not (harm and forward.to and forward.masquerade):
+        return ""
+    return f"{forward.target} sees every client at a gateway's address, {harm} (docs/expose.md, 'Client addresses')"
 
 
 def _route(spec: PoolSpec, group: EdgeGatewaySpec) -> str:

@@ -3,10 +3,13 @@
 import socket
 import struct
 from contextlib import ExitStack
+from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
 
+from dataplane.conntrack import query
+from dataplane.conntrack.stale import delete_outdated
 from dataplane.host.namespace import entered
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.forwarding import forward_rules
@@ -116,6 +119,20 @@ async def test_a_datagram_without_a_checksum_stays_valid(site, published):
     raw = site.socket(site.client, socket.SOCK_RAW, socket.IPPROTO_UDP)
     raw.sendto(struct.pack("!HHHH", 40000, 53, 13, 0) + b"hello", (site.pool, 0))
     assert server.recv(99) == b"hello"
+
+
+async def test_a_containers_udp_flow_ends_only_with_its_forward(site):
+    def flows_after(*now):
+        with entered(site.gateway):
+            delete_outdated([forward], now)
+            return len(list(query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT)))
+
+    forward = Forward(site.pool, "udp", 53, 53, site.lan, 5353)
+    await Nft(site.gateway).apply(forward_rules([forward], [forward]))
+    site.publish("udp", 5353, 80)
+    site.source_seen("udp", 53, site.container, site.inner, 80)
+    assert flows_after(replace(forward, check="Host")) == 1
+    assert flows_after(replace(forward, to_port=5354)) == 0
 
 
 async def test_a_closed_input_chain_is_no_fault_of_a_published_port(site):
