@@ -21,7 +21,7 @@ def remember(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec, gateway
     """Return the record with the redundancy that the pool has now added to what it has had."""
     if group.pods is not None and len(group.gateways) > 1 and not record.had_second_node:
         record = replace(record, had_second_node=True)
-    service = _service_id(spec) if spec.checked else ""
+    service = _service_id(spec) if spec.checked and not spec.check_disabled else ""
     passed = expected_on(record, spec, gateways) if service else ()
     if (service, passed) == (record.service_id, record.service_passed_on):
         return record
@@ -39,7 +39,7 @@ def absent_on(record: PoolRecord, spec: PoolSpec, gateways: Gateways) -> tuple[s
 
     There are none until the service has worked somewhere, or while an older leader keeps no list.
     """
-    expected = expected_on(record, spec, gateways) if record.service_id else ()
+    expected = expected_on(record, spec, gateways) if record.service_id and not spec.check_disabled else ()
     return tuple(name for name in _not_passing(record, gateways) if name not in expected) if expected else ()
 
 

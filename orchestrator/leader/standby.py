@@ -6,6 +6,7 @@ from fsm.effects import Write
 from fsm.places import DesiredPlace, MachineId
 from fsm.pool_view import PoolView
 from fsm.records import NodeReport, StandbyAnswer
+from fsm.redundancy import absent_on
 from fsm.standby import missing
 from fsm.wording import shown
 from orchestrator.leader.writes import Batch
@@ -43,7 +44,10 @@ class StandbyAnswers:
             if spec.gateway_ref in groups:
                 record = self._known.pools.get(name)
                 try:
-                    reason = missing(gateway, record.owner if record else None, views[MachineId("pool", name)])
+                    view = views[MachineId("pool", name)]
+                    if record and gateway in absent_on(record, spec, view.gateways):
+                        continue
+                    reason = missing(gateway, record.owner if record else None, view)
                 except Exception as error:  # noqa: BLE001 - one pool's failure must not stop the leader
                     reason = f"{type(error).__name__}: {error}"
                 if reason:

@@ -59,6 +59,10 @@ class Availability:
             "owner_judgement": str(owner.judgement),
             "observed": bool(owner.by_edge) or owner.heard,
         }
+        if spec.session_addresses:
+            found["session_addresses"] = list(spec.session_addresses)
+        if spec.health_check is not None:
+            found["health_check_spec"] = asdict(spec.health_check)
         if owner.service:
             found["health_check"] = str(owner.service)
             found["service_expected_on"] = list(expected_on(record, spec, gateways))

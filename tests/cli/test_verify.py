@@ -11,9 +11,9 @@ from xml.etree import ElementTree
 import pytest
 import typer
 
-from orchestrator.cli import main, status
+from orchestrator.cli import main
 from orchestrator.cli.environment import CliError
-from orchestrator.cli.verify import clients, command, datapath, echo_client, tcp_connect
+from orchestrator.cli.verify import clients, datapath, echo_client, tcp_connect
 from orchestrator.cli.verify.drill import Step, junit, outage_ms, settled
 from orchestrator.cli.verify.picture import Point
 
@@ -129,27 +129,6 @@ def test_without_a_name_only_exposed_services_or_a_single_pool_are_moved():
 )
 def test_the_client_connects_to_the_public_side_of_a_port(forward, mapping, service):
     assert clients.exposed_service({"forwards": [FORWARD | forward], "port_mappings": [MAPPING | mapping]}) == service
-
-
-def test_without_a_name_each_pool_is_tested_once_it_has_a_standby(bgplb, monkeypatch):
-    polls, tested = {"dns": 0, "game": 0}, []
-
-    def status_now(_env, name, *_):
-        if name:
-            polls[name] += 1
-        ready = polls.get(name, 0) >= 3
-        pool = {"state": "ActiveHealthy", "owner": "gw-a", "standby": "gw-b" if ready else None}
-        pool["forwards"] = [FORWARD | {"protocol": "udp"}]
-        verdict = {"word": "OK" if ready else "DEGRADED", "reasons": ["no standby"]}
-        pools = [pool | {"name": each} for each in polls if name in (None, each)]
-        return {"pools": pools, "edges": [], "verdict": verdict}
-
-    monkeypatch.setattr(status, "AGAIN_S", 0)
-    monkeypatch.setattr(command, "status_now", status_now)
-    monkeypatch.setattr(command.drill.Drill, "run", lambda run, **_: tested.append((run.pool, polls[run.pool])))
-    result = bgplb("verify", "failover")
-    assert tested == [("dns", 3), ("game", 3)]
-    assert "PARTLY TESTED (no connections to dns; no connections to game)" in result.stdout
 
 
 def test_echo_requests_overlap_on_a_slow_path_and_stop_at_a_dead_service() -> None:

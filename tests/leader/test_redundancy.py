@@ -5,11 +5,16 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import Notes
+from fsm.records.forwarding import NO_CHECK, Forward
+from fsm.redundancy import remember
+from fsm.types import Judgement
+from fsm.witness import GatewayView
 from orchestrator.doctor.members import check_others
 from orchestrator.status import view
 from orchestrator.status.verdict import displayed_states, verdict
 from tests.leader.model import KEYS, WEB, World, group, other, settled
 from tests.leader.test_pool_health import CHECKED, conditions, moves, together
+from tests.leader.test_standby import answer
 
 
 def status(world):
@@ -176,3 +181,15 @@ async def test_the_owner_gets_time_to_recover_from_a_fault_that_all_gateways_had
     world.gateways["gw-a"].large = owner_recovers
     await world.round(leader, ticks=40)
     assert moves(world) == (before if owner_recovers else [*before, "gw-a -> gw-b"])
+
+
+async def test_a_check_that_was_off_proved_no_service():
+    forward = Forward("192.0.2.10", "tcp", 80, 80, "", 80, check=NO_CHECK)
+    world, _ = await together(WEB)
+    passing = {name: GatewayView(name, Judgement.HEALTHY, True, service="passing") for name in world.gateways}
+    assert remember(world.machine(), replace(WEB, forwards=(forward,)), group(), passing).service_passed_on == ()
+
+
+async def test_a_restarted_gateway_need_not_wait_for_a_service_that_it_never_had():
+    world, leader = await service_only_on("gw-a")
+    assert await answer(world, leader) == ""

@@ -1,6 +1,9 @@
 """Chooses what `bgplb verify failover` tests, and where its connections start."""
 
+from collections.abc import Callable
 from contextlib import ExitStack, closing
+from dataclasses import fields, replace
+from functools import partial
 from ipaddress import ip_address
 
 import typer
@@ -11,6 +14,8 @@ from dataplane.model import ALIAS_PREFIX
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.listing import few
 from orchestrator.cli.environment import CliError, Exit
+from orchestrator.cli.verify import application
+from orchestrator.cli.verify.application import Protocol, Reply
 from orchestrator.cli.verify.drill import Json, Knocks, knocking
 
 Service = tuple[str, int]
@@ -44,6 +49,29 @@ def exposed_service(pool: Json) -> Service | None:
     return None
 
 
+def application_probe(pool: Json, attempts: Knocks, protocol: Protocol) -> Callable[[], Reply] | None:
+    """Return a function that asks the application to which `attempts` connect for an answer, if they connect at all.
+
+    With AUTO, that is the pool's HTTP health check if it tests this port, or else the port's usual protocol.
+    """
+    from fsm.records import HealthCheck
+
+    if attempts.service is None:
+        return None
+    address, port = attempts.service
+    if protocol is not Protocol.AUTO:
+        return partial(application.ask, address, port, protocol, attempts.namespace)
+    forwards = [x for x in pool.get("forwards", ()) if x["protocol"] == "tcp" and x["port"] <= port <= x["end_port"]]
+    check = pool.get("health_check_spec", {})
+    if check.get("path") and check["port"] == port and check["address"] in (address, *(x["address"] for x in forwards)):
+        known = {each.name: check[each.name] for each in fields(HealthCheck) if each.name in check}
+        return partial(application.run_check, replace(HealthCheck(**known), address=address), attempts.namespace)
+    # A forwarded port may be a disguise, such as SSH on 443, so the target's port decides if it is a system port.
+    targets = [port - x["port"] + x["to_port"] for x in forwards]
+    guessed = application.guess(*(targets if any(target < 1024 for target in targets) else (*targets, port)))
+    return partial(application.ask, address, port, guessed, attempts.namespace, guessed=True)
+
+
 def is_edge_of(pool: Json) -> bool:
     """Return whether this host is an edge with a tunnel to the gateway that owns the pool."""
     with closing(RtnetlinkReader(None)) as reader:
@@ -67,4 +95,4 @@ def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[Knocks, bool]
     entry = f"on {client.uplink}" if client.uplink else "on a temporary interface"
     print(f"{'client':<11}{client.address} -> {address} port {port}, arriving {entry}", flush=True)
     with entered(client.namespace):
-        return stack.enter_context(knocking(address, port)), bool(client.uplink)
+        return replace(stack.enter_context(knocking(address, port)), namespace=client.namespace), bool(client.uplink)

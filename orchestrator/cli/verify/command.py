@@ -1,10 +1,10 @@
 """The commands `bgplb verify datapath` and `bgplb verify failover`."""
 
+import asyncio
 import json
 import sys
 from contextlib import ExitStack, closing
 from dataclasses import asdict, replace
-from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated
@@ -13,11 +13,13 @@ import typer
 
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.listing import few
-from orchestrator.cli.environment import CliError, ConfigOption, Exit, environment
+from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
 from orchestrator.cli.main import plugin_hook
-from orchestrator.cli.status import status_now, when_well
+from orchestrator.cli.status import AGAIN_S, status_now
 from orchestrator.cli.verify import clients, drill
+from orchestrator.cli.verify.application import Protocol
 from orchestrator.cli.verify.datapath import ECHO, installed, table
+from orchestrator.cli.verify.readiness import Kind, obstacle
 from orchestrator.cli.verify.reports import (
     JsonOption,
     KeepOption,
@@ -30,7 +32,7 @@ from orchestrator.cli.verify.reports import (
 )
 
 STANDBY_WITHIN_S = 30
-"""How long a test without arguments waits for a standby: a gateway that has just joined is not ready at once."""
+"""How long a test without arguments waits for a gateway that is starting to become a standby."""
 
 app = typer.Typer(
     name="verify",
@@ -108,15 +110,26 @@ def failover(
     unplanned: Annotated[
         bool, typer.Option("--unplanned", help="Move back by simulating a 5-second power cut of the owner.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before --unplanned.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Do not ask before resetting connections or --unplanned.")
+    ] = False,
     junit: Annotated[Path | None, typer.Option("--junit", metavar="FILE", help="Write a JUnit report.")] = None,
     picture: PictureOption = None,
     config: ConfigOption = None,
+    protocol: Annotated[
+        Protocol,
+        typer.Option(
+            "--protocol", metavar="NAME", help="How the application must answer: auto, banner, http, tls or none."
+        ),
+    ] = Protocol.AUTO,
 ) -> None:
     """Test the failover of a real pool: move it to the standby and back, and count lost connections.
 
-    It needs an operator's etcd credentials. With --connect it opens a new connection every 10 ms. A planned move must
-    lose none of them.
+    It needs an operator's etcd credentials. With --connect it starts a TCP handshake every 10 ms, and resets it before
+    the service sees it. A planned move must lose no more of them than are lost without a move. One real connection
+    through each gateway must get an answer from the application.
+
+    The moves reset open connections unless the pool has sessionAddresses. On a terminal, the command asks first.
 
     On an edge, as root, an exposed TCP port needs no --connect. The connections come from a temporary network namespace
     and pass the edge's firewall as if they had arrived on its uplink. On a gateway the test is partial.
@@ -125,7 +138,8 @@ def failover(
     `fast`, clients wait about 150 ms, and open connections may break. The gateway recovers by itself, even if this
     command dies. The test is refused if a pool of that gateway has no standby.
 
-    The pool returns to its first owner, even after Ctrl-C. Exit code 1 if a step was too slow or lost too much.
+    The pool returns to its first owner, even after Ctrl-C. Exit code 1 if a step was too slow, lost too much or
+    got no answer.
 
     \b
     Examples:
@@ -141,29 +155,25 @@ def failover(
     names = few([each["name"] for each in pools])
     if len(pools) > 1 and (service or picture):
         raise typer.BadParameter(f"--connect and --picture apply to one pool; name it: {names}")
-    if unplanned and not yes:
-        typer.confirm(
-            f"The gateway that serves {names} will drop all tunnel traffic for 5 seconds. Continue?", abort=True
-        )
-    began_s, gaps = env.clock.now(), list[str]()
+    pools, gaps = _testable(env, config, status, [each["name"] for each in pools], named=pool is not None)
+    _confirm(pools, unplanned=unplanned, yes=yes)
+    began_s = env.clock.now()
 
     def show(step: drill.Step) -> None:
-        print(f"{step.name:<11}{step.text}{'' if step.ok else '   <- too slow, or too much lost'}", flush=True)
+        print(f"{step.name:<11}{step.text}{'' if step.ok else '   <- failed'}", flush=True)
 
     for each in pools:
         if pool is None:
             print(f"{'pool':<11}{each['name']}", flush=True)
-            current = partial(status_now, env, each["name"], config, None)
-            if not drill.settled(current()["pools"][0]):
-                status = when_well(env, current, STANDBY_WITHIN_S)
-                each.update(status["pools"][0])
+            each.update(_await_standby(env, config, each["name"])["pools"][0])
         with ExitStack() as stack:
             attempts, gap = _start_client(stack, each, service, status["edges"])
             if attempts.said is None and pool is None:
                 gap = f"no connections to {each['name']}"
             run = drill.Drill(env, config, each["name"], attempts, show)
+            run.ask = clients.application_probe(each, attempts, protocol)
             run.run(unplanned=unplanned)
-        gaps += [gap] if gap and gap not in gaps else []
+        gaps = list(dict.fromkeys(filter(None, (*gaps, gap, *run.gaps))))
         steps += [replace(step, name=f"{run.pool} {step.name}") if len(pools) > 1 else step for step in run.steps]
         if run.picture:
             write(picture, run.picture)
@@ -175,6 +185,66 @@ def failover(
     write(junit, drill.junit(steps, took_s))
     if not good:
         raise typer.Exit(1)
+
+
+def _testable(
+    env: Environment, config: Path | None, status: drill.Json, names: list[str], *, named: bool
+) -> tuple[list[drill.Json], list[str]]:
+    """Return the pools among `names` that can be tested, and a remark on those that were set up without a standby.
+
+    Raises CliError if a fault prevents a test, or if nothing is left. Unless the pool was `named`, a gateway that is
+    starting is waited for.
+    """
+    pools, skipped, refused = list[drill.Json](), dict[str, str](), list[str]()
+    for pool in (each for each in status["pools"] if each["name"] in names):
+        why = obstacle(pool, status["gateways"])
+        if why is not None and why.kind is Kind.TRANSIENT and not named and not refused:
+            later = _await_standby(env, config, pool["name"])
+            why = obstacle(later["pools"][0], later["gateways"])
+        if why is None:
+            pools.append(pool)
+        elif why.kind is Kind.BY_DESIGN:
+            skipped[pool["name"]] = f"pool {pool['name']} {why.text}"
+        else:
+            refused.append(f"pool {pool['name']} {why.text}")
+    if refused or not pools:
+        raise CliError(Exit.REFUSED, f"{(refused or [*skipped.values()])[0]}: test not started; see 'bgplb status'")
+    for text in skipped.values():
+        print(f"{'skipped':<11}{text}", flush=True)
+    return pools, [f"no failover of {few(skipped)}"] if skipped else []
+
+
+def _await_standby(env: Environment, config: Path | None, name: str) -> drill.Json:
+    """Return the status of one pool once it can be tested, waiting cannot help, or STANDBY_WITHIN_S has passed."""
+    until_s, announced = env.clock.now() + STANDBY_WITHIN_S, False
+    while True:
+        status = status_now(env, name, config, None)
+        why = obstacle(status["pools"][0], status["gateways"])
+        if why is None or why.kind is not Kind.TRANSIENT or env.clock.now() >= until_s:
+            return status
+        if not announced:
+            announced = True
+            print(f"waiting up to {STANDBY_WITHIN_S} s: pool {name} {why.text}", file=sys.stderr, flush=True)
+        asyncio.run(env.clock.sleep(AGAIN_S))
+
+
+def _confirm(pools: list[drill.Json], *, unplanned: bool, yes: bool) -> None:
+    """Warn about what the test disrupts, and ask unless `yes`. Without a terminal, only `unplanned` needs an answer."""
+    reset = [
+        pool["name"]
+        for pool in pools
+        if not pool.get("session_addresses") or any(each["type"] == "FlowsUnprotected" for each in pool["conditions"])
+    ]
+    if reset:
+        text = f"the test resets open connections to {few(reset)}, such as SSH sessions and downloads"
+        print(f"warning: {text}", file=sys.stderr, flush=True)
+    if unplanned and not yes:
+        names = few([pool["name"] for pool in pools])
+        typer.confirm(
+            f"The gateway that serves {names} will drop all tunnel traffic for 5 seconds. Continue?", abort=True
+        )
+    elif reset and not yes and sys.stdin.isatty() and sys.stdout.isatty():
+        typer.confirm("Continue?", abort=True)
 
 
 def _start_client(

@@ -10,12 +10,13 @@ from typing import Any
 from xml.etree import ElementTree
 
 from dataplane.host.programs import start_script
-from fsm.types import MANUAL
 from orchestrator.cli.environment import CliError, Environment, Exit
 from orchestrator.cli.requests import ask_leader
 from orchestrator.cli.status import POLL_S, status_now
-from orchestrator.cli.verify import tcp_connect
+from orchestrator.cli.verify import loss, tcp_connect
+from orchestrator.cli.verify.application import Reply, Result
 from orchestrator.cli.verify.picture import Point, Scene, draw
+from orchestrator.cli.verify.readiness import obstacle
 
 Json = dict[str, Any]
 EVERY_MS = 10
@@ -23,6 +24,8 @@ REASON = "drill: bgplb verify failover"
 SETTLED_WITHIN_S = 90.0
 AFTERWARDS_S = 2.0
 """How long to keep measuring after each step."""
+BASELINE_S, SECOND_BASELINE_S = 2.0, 8.0
+"""How long background loss is measured before the first move, and again after a move that coincides with loss."""
 LONGEST_MS = 3000
 """Longest acceptable outage: the specification's failover time."""
 
@@ -44,6 +47,10 @@ class Knocks:
     """
 
     said: Path | None = None
+    service: tuple[str, int] | None = None
+    """The address and port that the attempts go to."""
+    namespace: str | None = None
+    """The network namespace in which they start, if it is not this process's."""
 
     def points(self, since_s: float) -> list[Point]:
         """Return the TCP connection attempts started since `since_s`, in order, with times in ms relative to it."""
@@ -63,7 +70,7 @@ def knocking(address: str, port: int) -> Iterator[Knocks]:
     with tempfile.NamedTemporaryFile() as output:
         process = start_script(tcp_connect, address, str(port), str(EVERY_MS), stdout=output.fileno())
         try:
-            yield Knocks(Path(output.name))
+            yield Knocks(Path(output.name), (address, port))
         finally:
             process.communicate()
 
@@ -88,6 +95,11 @@ class Drill:
     tell: Callable[[Step], None]
     steps: list[Step] = field(default_factory=list)
     picture: str = ""
+    ask: Callable[[], Reply] | None = None
+    """Asks the application for an answer. It is called once for each gateway, since servers count connections."""
+    gaps: list[str] = field(default_factory=list)
+    """What the test could not prove."""
+    background: loss.Background = field(default_factory=loss.Background)
 
     def step(self, name: str, text: str, ok: bool = True) -> None:
         """Record the result of a step of the failover test, and pass it to the `tell` callback."""
@@ -114,21 +126,27 @@ class Drill:
         """Move the pool to its standby and back. With `unplanned`, a simulated failure causes the move back."""
         before = self.look()
         first, other = before["owner"], before["standby"]
-        if not settled(before):
-            why = "is held" if before["state"] == "Held" else "has no standby" if first else "has no owner"
-            if any(condition["type"] == MANUAL for condition in before["conditions"]):
-                why = "moves only on request (failover: Manual)"
-            raise CliError(Exit.REFUSED, f"pool {self.pool} {why}: test not started; see 'bgplb status'")
-        self.pause()
-        answered = [point.rtt_ms for point in self.knocks.points(0) if point.rtt_ms is not None]
+        if why := obstacle(before, []):
+            raise CliError(Exit.REFUSED, f"pool {self.pool} {why.text}: test not started; see 'bgplb status'")
+        self.background = loss.Background(self._sample(BASELINE_S))
+        answered = [point.rtt_ms for point in self.background.points if point.rtt_ms is not None]
         if self.knocks.said is not None and not answered:
             raise CliError(
                 Exit.REFUSED, "cannot connect to the service from this host: test not started; see 'bgplb doctor --all'"
             )
         pace = f"; TCP connect time {median(answered):.1f} ms" if answered else ""
         self.step("before", f"owner {first}, standby {other}{pace}")
+        if answered:
+            self.step("baseline", str(self.background))
+        at_first = self.ask() if self.ask else None
+        if at_first is not None and at_first.result is Result.FAILED:
+            hint = "if it speaks another protocol, give --protocol"
+            raise CliError(Exit.REFUSED, f"pool {self.pool}: {at_first.text}: test not started; {hint}")
+        self._record(first, at_first, required=False)
         try:
             self.planned(first, other)
+            if self.ask and at_first:
+                self._record(other, self.ask(), required=at_first.result is Result.ANSWERED)
             if unplanned:
                 self.unplanned(other)
             else:
@@ -137,6 +155,22 @@ class Drill:
             self.restore(first)
         self.step("after", f"owner {first}, standby {self.look()['standby']}")
 
+    def _record(self, gateway: str, reply: Reply | None, *, required: bool) -> None:
+        """Record the application's reply through `gateway` as a step. It fails if a `required` answer is missing."""
+        if reply is not None:
+            ok = reply.result is Result.ANSWERED or (reply.result is Result.UNPROVEN and not required)
+            self.step("service", f"through {gateway}: {reply.text}", ok)
+            if reply.result is Result.UNPROVEN:
+                self.gaps.append(f"only TCP handshakes with {self.pool}, no answer from the application")
+
+    def _sample(self, seconds: float) -> list[Point]:
+        """Return the connection attempts of the next `seconds`, once the last of them has had time to fail."""
+        if self.knocks.said is None:
+            return []
+        began_s = self.env.clock.now()
+        self.pause(seconds + tcp_connect.PATIENCE_S)
+        return [point for point in self.knocks.points(began_s) if point.at_ms < seconds * 1000]
+
     def pause(self, seconds: float = AFTERWARDS_S) -> None:
         """Sleep, while the background TCP client records more connection attempts."""
         import asyncio
@@ -144,15 +178,22 @@ class Drill:
         asyncio.run(self.env.clock.sleep(seconds))
 
     def planned(self, owner: str, to: str) -> None:
-        """Move the pool from gateway `owner` to `to`, and record a test step that fails if any connection is lost."""
+        """Move the pool from gateway `owner` to `to`, as a test step that fails if the move loses connections."""
         began_s = self.env.clock.now()
         ask_leader(self.env, self.config, "move", self.pool, REASON, to)
         self.wait(lambda pool: settled(pool) and pool["owner"] == to, f"the move to {to}")
         self.pause()
         points = self.knocks.points(began_s)
-        lost = sum(point.rtt_ms is None for point in points)
+        lost = loss.lost(points)
         counted = f"{lost} of {len(points)} connections lost" if points else "loss not measured (no --connect)"
-        self.step("planned", f"{owner} -> {to}: {counted}", lost == 0)
+        if lost:
+            self.background.extend(self._sample(SECOND_BASELINE_S))
+        ok = self.background.explains(points)
+        if lost:
+            counted += f", {'in line with' if ok else 'against'} {self.background}"
+        if lost and ok:
+            self.gaps.append("background loss would hide a small loss by a move")
+        self.step("planned", f"{owner} -> {to}: {counted}", ok)
 
     def unplanned(self, owner: str) -> None:
         """Force a failover by making the gateway `owner` drop its tunnel traffic, and record the outage as a test step.
@@ -165,7 +206,9 @@ class Drill:
         self.wait(settled, f"the return of {owner}")
         self.pause()
         points, move = self.knocks.points(began_s), self.look()["last_move"] or {}
-        lost_ms = outage_ms(points)
+        if outage_ms(points) > LONGEST_MS and not self.background.lost:
+            self.background.extend(self._sample(SECOND_BASELINE_S))
+        lost_ms = outage_ms(loss.longest_outage(points) if self.background.lost else points)
         seen = f"clients waited {lost_ms:.0f} ms" if points else "loss not measured (no --connect)"
         measured = f"; the edge measured {move['outage_estimate_ms']:.0f} ms" if "outage_estimate_ms" in move else ""
         text = f"{owner} -> {pool['owner']}: {seen}{measured}"

@@ -1,8 +1,11 @@
-"""Opens a TCP connection every few milliseconds until stdin closes. A standalone, standard-library-only script.
+"""Starts a TCP handshake every few milliseconds until stdin closes. A standalone, standard-library-only script.
 
 Usage: `python -I -S tcp_connect.py ADDRESS PORT EVERY_MS`. Prints one line per attempt: its start time in seconds on
 CLOCK_BOOTTIME, and the connect time in ms, or `-` if it did not connect within PATIENCE_S. That timeout is below the
 1 s after which a lost SYN is retransmitted (RFC 6298).
+
+The last ACK is delayed and a reset sent in its place, as in `dataplane.probe.connect`. The server's program therefore
+never accepts these connections, and can neither log nor penalise them.
 """
 
 import asyncio
@@ -29,7 +32,8 @@ async def knock(family: int, place: tuple[object, ...]) -> None:
     began_s = time.clock_gettime(time.CLOCK_BOOTTIME)
     with socket.socket(family) as client:
         client.setblocking(False)
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # avoids TIME_WAIT
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close() sends a reset
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
         connected = True
         try:
             async with asyncio.timeout(PATIENCE_S):
@@ -40,7 +44,7 @@ async def knock(family: int, place: tuple[object, ...]) -> None:
             connected = False
         took_ms = (time.clock_gettime(time.CLOCK_BOOTTIME) - began_s) * 1000
         _, retransmitted = known(client)
-        print(began_s, took_ms if connected and not retransmitted else "-", flush=True)
+    print(began_s, took_ms if connected and not retransmitted else "-", flush=True)
 
 
 async def main(address: str, port: int, every_s: float) -> None:

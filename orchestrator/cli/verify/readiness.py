@@ -1,0 +1,54 @@
+"""Decides from the status whether a pool's failover can be tested, now or soon. No I/O."""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, UNSERVED_CONDITIONS, Judgement, PoolState
+
+Json = dict[str, Any]
+
+
+class Kind(Enum):
+    """Why a pool cannot be tested."""
+
+    BY_DESIGN = auto()
+    """It was set up without a standby."""
+    FAULT = auto()
+    TRANSIENT = auto()
+    """It is moving, or a gateway may be about to become ready."""
+
+
+@dataclass(frozen=True)
+class Obstacle:
+    """What prevents a test. `text` continues the sentence "pool NAME ..."."""
+
+    kind: Kind
+    text: str
+
+
+def obstacle(pool: Json, gateways: list[Json]) -> Obstacle | None:
+    """Return why the pool's failover cannot be tested now, or None if it can."""
+    conditions = {each["type"]: each["message"] for each in pool["conditions"]}
+    if outage := next((message for kind, message in conditions.items() if kind in UNSERVED_CONDITIONS), None):
+        return Obstacle(Kind.FAULT, f"is not served ({outage})")
+    if pool["state"] == PoolState.ACTIVE_HEALTHY and pool["standby"] is not None:
+        return None
+    if pool["state"] == PoolState.HELD:
+        return Obstacle(Kind.FAULT, "is held")
+    if MANUAL in conditions:
+        return Obstacle(Kind.BY_DESIGN, "moves only on request (failover: Manual)")
+    if SINGLE_GATEWAY in conditions:
+        return Obstacle(Kind.BY_DESIGN, f"has no standby ({pool['owner']} is the only gateway)")
+    if SERVICE_ABSENT in conditions and pool["standby"] is None and "NoStandby" not in conditions:
+        return Obstacle(Kind.BY_DESIGN, f"has no standby ({conditions[SERVICE_ABSENT]})")
+    others = (each for each in gateways if each["group"] == pool["group"] and each["name"] != pool["owner"])
+    kind = Kind.TRANSIENT if any(_may_become_ready(each, pool) for each in others) else Kind.FAULT
+    if pool["owner"] is None or pool["standby"] is not None:
+        return Obstacle(kind, f"is {pool['state']}" if pool["owner"] else "has no owner")
+    return Obstacle(kind, "has no standby" + (f" ({conditions['NoStandby']})" if "NoStandby" in conditions else ""))
+
+
+def _may_become_ready(gateway: Json, pool: Json) -> bool:
+    out_of_service = gateway["drained"] or gateway["leaving"] or gateway["name"] in pool.get("service_lost_on", ())
+    return gateway["agent"] == "fresh" and gateway["judgement"] != Judgement.DEAD and not out_of_service

@@ -1,0 +1,291 @@
+"""`bgplb verify failover`: when it starts, whom it blames for loss, and what counts as the application's answer."""
+
+import asyncio
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+import time
+from contextlib import contextmanager
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import typer
+
+from orchestrator.cli.environment import CliError
+from orchestrator.cli.verify import application, clients, command, drill
+from orchestrator.cli.verify.application import Protocol, Reply, Result
+from orchestrator.cli.verify.picture import Point
+
+UDP = {"address": "10.79.0.1", "protocol": "udp", "port": 53, "end_port": 53, "to_port": 53, "check": "EveryPort"}
+GATEWAY = {"name": "gw-b", "group": "g", "agent": "fresh", "judgement": "none", "drained": False, "leaving": False}
+
+
+def pool(name="dns", condition=None, **fields):
+    conditions = [{"type": condition, "message": "details"}] if condition else []
+    found = {"name": name, "group": "g", "state": "ActiveHealthy", "owner": "gw-a", "forwards": [UDP]}
+    return found | {"standby": None if condition else "gw-b", "conditions": conditions} | fields
+
+
+@pytest.fixture
+def site(monkeypatch):
+    """A status that the test sets. `tested` lists the pools whose drill ran, and `polls` counts status requests."""
+    site = SimpleNamespace(pools=lambda: [pool()], gateway=GATEWAY, polls=0, tested=[])
+
+    def status_now(_env, name, *_):
+        site.polls += 1
+        pools = [each for each in site.pools() if name in (None, each["name"])]
+        return {"pools": pools, "edges": [], "gateways": [site.gateway]}
+
+    monkeypatch.setattr(command, "AGAIN_S", 0)
+    monkeypatch.setattr(command, "status_now", status_now)
+    monkeypatch.setattr(drill.Drill, "run", lambda run, **_: site.tested.append(run.pool))
+    return site
+
+
+def test_it_waits_for_a_gateway_that_is_starting(bgplb, site):
+    site.pools = lambda: [pool(name, "NoStandby" if site.polls < 4 else None) for name in ("dns", "game")]
+    assert "PARTLY TESTED (no connections to dns; no connections to game)" in bgplb("verify", "failover").stdout
+    assert site.tested == ["dns", "game"]
+
+
+@pytest.mark.parametrize(
+    ("found", "gateway", "message"),
+    [
+        (pool(condition="SingleGateway"), {}, "gw-a is the only gateway"),
+        (pool(condition="ServiceAbsent"), {}, "has no standby (details)"),
+        (pool(condition="ServiceDown", standby="gw-b"), {}, "is not served (details)"),
+        (pool(condition="NoStandby"), {"judgement": "dead"}, "has no standby"),
+        (pool(condition="NoStandby"), {"drained": True}, "has no standby"),
+        (pool(condition="NoStandby", service_lost_on=["gw-b"]), {}, "has no standby"),
+    ],
+)
+def test_it_refuses_at_once_if_waiting_cannot_help(bgplb, site, found, gateway, message):
+    site.pools, site.gateway = lambda: [found], GATEWAY | gateway
+    result = bgplb("verify", "failover")
+    assert (result.exit_code, site.polls, site.tested) == (command.Exit.REFUSED, 1, [])
+    assert message in result.stderr
+
+
+def test_a_pool_that_was_set_up_without_a_standby_is_skipped(bgplb, site):
+    site.pools = lambda: [pool(condition="ServiceAbsent"), pool("game")]
+    result = bgplb("verify", "failover")
+    assert (result.exit_code, site.tested) == (0, ["game"])
+    assert "PARTLY TESTED (no failover of dns; " in result.stdout
+
+
+def test_without_a_terminal_it_warns_and_goes_on(bgplb, site):
+    assert "resets open connections to dns" in bgplb("verify", "failover").stderr
+    assert site.tested == ["dns"]
+
+
+@pytest.mark.parametrize(
+    ("found", "yes", "asks"),
+    [
+        (pool(), False, True),
+        (pool(), True, False),
+        (pool(session_addresses=["10.10.0.200"]), False, False),
+        (pool(condition="FlowsUnprotected", session_addresses=["10.10.0.200"]), False, True),
+    ],
+)
+def test_on_a_terminal_it_asks_before_it_resets_connections(monkeypatch, capsys, found, yes, asks):
+    questions = []
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setattr(typer, "confirm", lambda text, abort: questions.append(abort))
+    command._confirm([found], unplanned=False, yes=yes)
+    assert questions == ([True] if asks else [])
+
+
+class Path:
+    """A pool, a clock and a client on virtual time. `loses(seconds since the last move, owner)` fails an attempt."""
+
+    said = "file"
+
+    def __init__(self, monkeypatch, loses):
+        self.loses, self.now_s, self.moved_s, self.owner, self.attempts = loses, 0.0, -100.0, "gw-a", []
+        monkeypatch.setattr(drill, "ask_leader", self.move)
+        monkeypatch.setattr(drill, "status_now", self.status)
+
+    def now(self):
+        return self.now_s
+
+    async def sleep(self, seconds):
+        for _ in range(round(seconds * 100)):
+            self.now_s += 0.01
+            self.attempts.append((self.now_s, self.loses(self.now_s - self.moved_s, self.owner)))
+
+    def points(self, since_s):
+        return [Point((at - since_s) * 1000, None if lost else 1.0) for at, lost in self.attempts if at > since_s]
+
+    def standby(self):
+        return "gw-b" if self.owner == "gw-a" else "gw-a"
+
+    def move(self, _env, _config, verb, *_):
+        self.owner, self.moved_s = self.standby(), self.now_s
+        if verb == "gateway-silence":
+            asyncio.run(self.sleep(6))
+
+    def status(self, *_):
+        return {"pools": [pool(owner=self.owner, standby=self.standby(), last_move=None)]}
+
+    def drill(self, ask=None, unplanned=False):
+        run = drill.Drill(SimpleNamespace(clock=self), None, "dns", self, print, ask=ask)
+        run.run(unplanned=unplanned)
+        assert self.owner == "gw-a"
+        return [step.name for step in run.steps if not step.ok], run.gaps
+
+
+@pytest.mark.parametrize("rate", [0.005, 0.03])
+@pytest.mark.parametrize("seed", range(5))
+def test_background_loss_is_not_blamed_on_a_move(monkeypatch, rate, seed):
+    random = Random(seed)
+    failed, _ = Path(monkeypatch, lambda *_: random.random() < rate).drill(unplanned=True)
+    assert failed == []
+
+
+@pytest.mark.parametrize(("rate", "outage_s"), [(0, 0.015), (0.03, 0.3)])
+def test_loss_beyond_the_background_fails(monkeypatch, rate, outage_s):
+    random = Random(1)
+    failed, _ = Path(monkeypatch, lambda since_s, _: since_s < outage_s or random.random() < rate).drill()
+    assert failed == ["planned", "planned"]
+
+
+def test_a_standby_that_loses_everything_is_no_background(monkeypatch):
+    assert Path(monkeypatch, lambda _, owner: owner == "gw-b").drill()[0] == ["planned"]
+
+
+def test_a_slow_failover_fails_on_a_lossy_path_too(monkeypatch):
+    random = Random(1)
+    path = Path(monkeypatch, lambda since_s, owner: (owner == "gw-a" and since_s < 4) or random.random() < 0.03)
+    assert path.drill(unplanned=True)[0] == ["unplanned"]
+
+
+@pytest.mark.parametrize(
+    ("results", "failed", "partly"),
+    [
+        ((Result.ANSWERED, Result.ANSWERED), [], False),
+        ((Result.ANSWERED, Result.UNPROVEN), ["service"], True),
+        ((Result.UNPROVEN, Result.UNPROVEN), [], True),
+    ],
+)
+def test_the_application_is_asked_once_through_each_gateway(monkeypatch, results, failed, partly):
+    path = Path(monkeypatch, lambda *_: False)
+    replies = dict(zip(("gw-a", "gw-b"), results, strict=True))
+    found, gaps = path.drill(lambda: Reply(replies.pop(path.owner), ""))
+    assert (found, bool(gaps), replies) == (failed, partly, {})
+
+
+def test_nothing_moves_if_the_application_fails_at_first(monkeypatch):
+    path = Path(monkeypatch, lambda *_: False)
+    with pytest.raises(CliError, match="test not started"):
+        path.drill(lambda: Reply(Result.FAILED, "no application answers"))
+    assert path.moved_s < 0
+
+
+def test_the_service_accepts_none_of_the_handshakes_that_measure_loss():
+    with socket.create_server(("127.0.0.1", 0)) as service:
+        with drill.knocking(*service.getsockname()) as attempts:
+            until_s = time.monotonic() + 30
+            while len(points := attempts.points(0)) < 20 and time.monotonic() < until_s:
+                time.sleep(0.02)
+        assert len(points) >= 20 and all(point.rtt_ms is not None for point in points)
+        service.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            service.accept()
+
+
+@contextmanager
+def serving(handle):
+    """A port whose first connection `handle` serves. If that is None, nobody accepts it."""
+
+    def serve():
+        with listener.accept()[0] as connection:
+            handle(connection)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=serve if handle else None, daemon=True)
+        thread.start()
+        yield listener.getsockname()
+        thread.join(10)
+
+
+def ssh(connection):
+    connection.sendall(b"SSH-2.0-OpenSSH_9.2 \x1b[2J\r\n")
+
+
+def http(connection):
+    status = b"503 Busy" if b"/busy" in connection.recv(4096) else b"200 OK"
+    connection.sendall(b"HTTP/1.1 " + status + b"\r\n\r\n")
+
+
+def hang_up(_connection):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("handle", "protocol", "result", "text"),
+    [
+        (ssh, Protocol.AUTO, Result.ANSWERED, "with SSH-2.0-OpenSSH_9.2"),
+        (http, Protocol.HTTP, Result.ANSWERED, "with HTTP/1.1 200"),
+        (http, Protocol.TLS, Result.FAILED, "which is not TLS"),
+        (hang_up, Protocol.BANNER, Result.FAILED, "closed without an answer"),
+        (hang_up, Protocol.AUTO, Result.UNPROVEN, "closed without an answer"),
+    ],
+)
+def test_what_counts_as_an_answer(handle, protocol, result, text):
+    with serving(handle) as service:
+        reply = application.ask(*service, protocol)
+    assert reply.result is result and reply.text.endswith(text)
+
+
+@pytest.mark.parametrize(("protocol", "result"), [(Protocol.AUTO, Result.UNPROVEN), (Protocol.TLS, Result.FAILED)])
+def test_a_socket_that_nobody_accepts_is_no_answer(monkeypatch, protocol, result):
+    """Podman reserves a published port with such a socket."""
+    monkeypatch.setattr(application, "TIMEOUT_S", 0.2)
+    with serving(None) as service:
+        assert application.ask(*service, protocol, guessed=True).result is result
+
+
+def test_an_unknown_protocol_is_sent_no_data():
+    received = []
+    with serving(lambda connection: received.append(connection.recv(99))) as service:
+        assert application.ask(*service, Protocol.AUTO).result is Result.ANSWERED
+    assert received == [b""]
+
+
+def test_the_tls_handshake_is_completed(tmp_path):
+    key, certificate, versions = tmp_path / "key", tmp_path / "certificate", []
+    request = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=test"]
+    subprocess.run([*request, "-keyout", key, "-out", certificate], check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    context.num_tickets = 0
+
+    def tls(connection):
+        with context.wrap_socket(connection, server_side=True) as session:
+            versions.append(session.version())
+
+    with serving(tls) as service:
+        assert application.ask(*service, Protocol.TLS) == Reply(Result.ANSWERED, "the application answers with TLS")
+    assert versions == ["TLSv1.3"]
+
+
+@pytest.mark.parametrize(("path", "result"), [("/healthz", Result.ANSWERED), ("/busy", Result.FAILED)])
+def test_the_configured_check_is_run_at_the_public_address(path, result):
+    with serving(http) as (address, port):
+        forward = UDP | {"protocol": "tcp", "port": port, "end_port": port}
+        check = {"address": UDP["address"], "port": port, "path": path, "of_a_later_version": 1}
+        found = pool(forwards=[forward], health_check_spec=check)
+        assert clients.application_probe(found, drill.Knocks(None, (address, port)), Protocol.AUTO)().result is result
+
+
+@pytest.mark.parametrize(
+    ("port", "target", "protocol"),
+    [(443, 22, Protocol.AUTO), (443, 9443, Protocol.TLS), (8443, 80, Protocol.HTTP), (9100, 9100, Protocol.AUTO)],
+)
+def test_the_protocol_is_guessed_from_the_ports(port, target, protocol):
+    found = pool(forwards=[UDP | {"protocol": "tcp", "port": port, "end_port": port, "to_port": target}])
+    assert protocol in clients.application_probe(found, drill.Knocks(None, ("192.0.2.1", port)), Protocol.AUTO).args

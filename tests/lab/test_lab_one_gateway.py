@@ -1,0 +1,18 @@
+"""A site with a single gateway is a valid site."""
+
+import pytest
+
+from tests.lab.home import ECHO, home_lab
+
+pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(200)]
+
+
+def test_one_gateway_is_ok():
+    with home_lab("single", gateways=1) as lab:
+        exposed = lab.expose("443/tcp", "--to", ECHO)
+        assert exposed.returncode == 0 and "warning" not in exposed.stderr, exposed.stderr
+        status = lab.bgplb("status", "--wait", "20")
+        assert status.returncode == 0 and "note: gw-a is the only gateway" in status.stdout, status.stdout
+        doctor = lab.bgplb("doctor", "--all")
+        assert doctor.returncode == 0 and "gw-a is the only gateway" in doctor.stdout, doctor.stdout
+        assert "gw-a is the only gateway" in lab.bgplb("verify", "failover").stderr
