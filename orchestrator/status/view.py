@@ -383,6 +383,7 @@ def _edge(name: str, group: EdgeGatewaySpec, world: World) -> Json:
         "agent": str(world.edges[name].heartbeat),
         "bird": report.bird if report is not None else "unseen",
         "highest_epoch": report.highest_epoch if report is not None else None,
+        "mtu": group.mtu,
         "gateways": {},
         "problems": list(report.problems) if report is not None else ["no report from its agent"],
         "faults": _faults(report),

@@ -176,6 +176,8 @@ async def test_the_owner_gets_time_to_recover_from_a_fault_that_all_gateways_had
     for gateway in world.gateways.values():
         gateway.large = False
     await world.round(leader, ticks=8)
+    (mtu,) = (finding for finding in check_others(status(world), 0) if finding.part == "mtu")
+    assert "at its minimum" in mtu.cure and "1340 bytes" in mtu.cure
     world.gateways["gw-b"].large = True
     await world.round(leader, ticks=6)
     world.gateways["gw-a"].large = owner_recovers
