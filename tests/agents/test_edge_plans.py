@@ -294,6 +294,14 @@ def test_a_lossy_owner_is_not_dead_when_it_is_silent_for_a_moment() -> None:
     assert due_plans(held, {"gw-a": DEAD, "gw-b": LOSSY}) == {"web": 4}
 
 
+def test_an_owner_is_awaited_after_an_outage_of_all_gateways() -> None:
+    assert due_plans({"web": Accepted(ARMED, 101)}, {"gw-a": replace(DEAD, awaited=True), "gw-b": WELL}) == {}
+
+
+def test_a_deleted_pool_does_not_fail_over() -> None:
+    assert due_plans({"web": Accepted(replace(ARMED, deleted=True), 101)}, {"gw-a": DEAD, "gw-b": WELL}) == {}
+
+
 async def test_a_revoked_plan_is_not_carried_out(world: EdgeWorld) -> None:
     async with armed(world):
         world.tell(("web", replace(ARMED, plan=())))

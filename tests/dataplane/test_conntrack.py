@@ -1,7 +1,9 @@
 """Conntrack sync without a kernel: encoding, the flow filter, identity and peer health."""
 
 import socket
+import ssl
 import struct
+from contextlib import suppress
 from typing import Any, cast
 
 import pytest
@@ -108,6 +110,32 @@ def test_the_certificate_depends_only_on_the_wireguard_key() -> None:
     key = PrivateKey.generate()
     assert TlsIdentity(key).certificate == TlsIdentity(key).certificate
     assert TlsIdentity(key).certificate != TlsIdentity(PrivateKey.generate()).certificate
+
+
+def handshake(client: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
+    """Connect two TLS contexts in memory, and return what the server reads from the client. Raises SSLError."""
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)
+    for end in ends * 2:
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    ends[0].write(b"flow")
+    return ends[1].read()
+
+
+def test_only_the_expected_peers_complete_a_handshake() -> None:
+    one, other, stranger = (TlsIdentity(PrivateKey.generate()) for _ in range(3))
+    client, server = one.context(other.certificate, server=False), other.context(one.certificate, server=True)
+    assert handshake(client, server) == b"flow"
+    anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
+    for pair in (
+        (anonymous, server),
+        (stranger.context(other.certificate, server=False), server),
+        (client, stranger.context(one.certificate, server=True)),
+    ):
+        with pytest.raises(ssl.SSLError, match=r"(?i)certificate"):
+            handshake(*pair)
 
 
 class Frames:

@@ -198,6 +198,18 @@ def test_a_deletion_is_refused_by_no_number_and_takes_nothing_from_others() -> N
     assert refused(state, "old", EdgePool((P, Q), None, 1, deleted=True), 30).stale
 
 
+def test_a_deletion_does_not_lower_the_highest_epoch_of_a_prefix() -> None:
+    state = taken(FenceState(), "old", EdgePool((P,), "gw-b", 2), 10)
+    state = forget(taken(state, "new", EdgePool((P,), "gw-a", 8), 20), "new")
+    state = taken(state, "old", EdgePool((P,), None, 3, deleted=True), 30)
+    assert refused(state, "new", EdgePool((P,), "gw-b", 7), 15).above == 8
+
+
+def test_the_reserved_epoch_includes_plans_that_are_not_yet_executed() -> None:
+    state = taken(FENCE, "web", replace(WEB, plan=(Plan("gw-b", 9, 5),)), 101)
+    assert (state.highest_epoch, state.reserved_epoch) == (5, 9)
+
+
 def test_a_state_of_an_older_version_is_taken_apart() -> None:
     both = {"old": Accepted(EdgePool((P, Q), "gw-b", 2), 10), "new": Accepted(EdgePool((P,), "gw-a", 8), 20)}
     state = apart(FenceState(both, {P: 8, Q: 2}))

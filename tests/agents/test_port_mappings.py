@@ -1,0 +1,88 @@
+"""Which ports and addresses an edge takes for its port mappings, given its own addresses, routers and listeners."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from dataplane.host.sockets import Listener
+from dataplane.nft.forwarding import mapping_rules
+from dataplane.rtnetlink.lookup import Hop
+from fsm.fence import Accepted, FenceState
+from fsm.records import EdgePool
+from fsm.records.forwarding import PortMapping
+from orchestrator.agents.edge.port_mappings import PortMappings, _Host
+from orchestrator.agents.edge.state import EdgeState
+from tests.agents.edge_world import EdgeWorld
+from tests.agents.fakes import EDGES, base
+
+OWN, SECOND, EXTRA, ROUTER, POOL = "198.51.100.2", "198.51.100.3", "198.51.100.9", "198.51.100.1", "10.79.0.1"
+
+
+def mapping(address, first, last=0):
+    return PortMapping(address, "tcp", first, last or first, POOL)
+
+
+def pool(*mappings):
+    return EdgePool((f"{POOL}/32",), "gw-a", 1, port_mappings=mappings)
+
+
+def rules(*mappings):
+    return mapping_rules(mappings, "bgplb-")
+
+
+@pytest.fixture
+async def prepared(tmp_path):
+    """Return a function that prepares a pool's mappings on an edge behind 1:1 NAT, where sshd listens on port 22."""
+    steering = SimpleNamespace(shell=AsyncMock(), tunnels=SimpleNamespace(lanes={}))
+    controller = PortMappings(EdgeWorld(tmp_path).config, steering)
+
+    async def prepare(command, sshd="0.0.0.0"):
+        host = _Host({f"{OWN}/24": 2, f"{SECOND}/24": 2}, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)])
+        controller._read_host = AsyncMock(return_value=host)
+        steering.state = EdgeState("key", base("edge", "edge-1"), FenceState({"web": Accepted(command, 1)}))
+        await controller.prepare()
+        return controller
+
+    yield prepare
+    await controller.close()
+
+
+@pytest.mark.parametrize("address", ["", OWN])
+@pytest.mark.parametrize("sshd", ["0.0.0.0", "::", OWN])
+async def test_a_port_on_which_the_edge_listens_is_left_out(prepared, address, sshd):
+    edge = await prepared(pool(mapping(address, 20, 23)), sshd)
+    assert edge.wanted().kernel.nft == rules(mapping(address, 20, 21), mapping(address, 23))
+    assert [fault.kind for fault in edge.faults()] == ["in-use"]
+
+
+@pytest.mark.parametrize(("address", "sshd"), [(EXTRA, "0.0.0.0"), (SECOND, OWN)])
+async def test_the_same_port_of_another_address_is_mapped(prepared, address, sshd):
+    edge = await prepared(pool(mapping(address, 22)), sshd)
+    assert (edge.wanted().kernel.nft, edge.faults()) == (rules(mapping(address, 22)), [])
+    assert edge._proxied == {address} - {SECOND}
+
+
+@pytest.mark.parametrize("address", [ROUTER, EDGES[0].endpoint])
+async def test_the_routers_address_and_the_one_before_nat_are_refused(prepared, address):
+    edge = await prepared(pool(mapping(address, 443)))
+    assert (edge.wanted().kernel.nft, edge._proxied) == (None, set())
+    assert [fault.kind for fault in edge.faults()] == ["in-use"]
+
+
+async def test_a_mapping_of_one_address_precedes_that_of_all(prepared):
+    edge = await prepared(pool(mapping("", 443), mapping(OWN, 443)))
+    assert edge.wanted().kernel.nft == rules(mapping(OWN, 443), mapping("", 443))
+
+
+async def test_the_edge_never_answers_arp_for_its_router_or_itself(prepared):
+    edge = await prepared(EdgePool(("198.51.100.0/30",), "gw-a", 1, proxy_neighbors=True))
+    assert edge._proxied == {"198.51.100.0"}
+
+
+@pytest.mark.parametrize("change", [{"deleted": True}, {"owner": None}])
+async def test_a_deleted_or_ownerless_pool_gives_its_ports_back(prepared, change):
+    command = pool(mapping("", 443))
+    assert (await prepared(command)).wanted().kernel.nft == rules(mapping("", 443))
+    assert (await prepared(replace(command, **change))).wanted().kernel.nft is None
