@@ -8,15 +8,17 @@ from dataclasses import asdict
 from typing import Any
 
 from fsm.availability import for_pool, kubernetes_conditions, path_conditions
+from fsm.desired import NODE
 from fsm.features import Needs, gateways_for, needs_of, restricted
 from fsm.local_traffic import ENDPOINTS_MISSING
-from fsm.records import EdgeGatewaySpec, PoolRecord
+from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.redundancy import absent_on, expected_on, lost_on
 from fsm.service import SERVICE_DEGRADED, service_conditions
 from fsm.shared_ports import SERVICE_REFUSED
 from fsm.split import SPLIT, split_conditions
 from fsm.types import SERVICE_ABSENT, UNSERVED_CONDITIONS, Heartbeat, Probe
 from fsm.witness import GatewayView, World, view_gateway
+from orchestrator.status.verdict import UNCHECKED
 from orchestrator.store.cache import Knowledge
 
 _DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, SPLIT}
@@ -35,7 +37,7 @@ class Availability:
         `owner_judgement` is that gateway's health for the features this pool needs. `observed` is False if neither an
         edge nor the gateway is reporting. `health_check` is the result of the pool's service check there, if it has
         one. The service is expected on the gateways in `service_expected_on`, and has stopped working on the standbys
-        in `service_lost_on`.
+        in `service_lost_on`. It sees clients' addresses only if the pool moves to `client_address_needs`.
         """
         spec = self._known.pool_specs().get(record.name)
         group = self._known.groups().get(spec.gateway_ref) if spec is not None else None
@@ -64,10 +66,21 @@ class Availability:
         if spec.health_check is not None:
             found["health_check_spec"] = asdict(spec.health_check)
         if owner.service:
-            found["health_check"] = str(owner.service)
+            unchecked = spec.check_disabled and owner.service == Probe.PASSING
+            found["health_check"] = UNCHECKED if unchecked else str(owner.service)
             found["service_expected_on"] = list(expected_on(record, spec, gateways))
             found["service_lost_on"] = list(lost_on(record, spec, gateways))
+        if (host := self._service_host(spec, gateways)) not in (None, record.owner):
+            found["client_address_needs"] = host
         return found
+
+    def _service_host(self, spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> str | None:
+        """Return the ready gateway at whose LAN address the pool's service is; any other owner masquerades clients."""
+        targets = {each.to for each in spec.forwards if each.to and each.masquerade}
+        if not targets or spec.session_addresses:
+            return None
+        agents = (self._known.agents.get((NODE, name)) for name, view in gateways.items() if view.ready)
+        return next((agent.name for agent in agents if agent and agent.lan_address in targets), None)
 
     def unproven(self, gateway: GatewayView, group: EdgeGatewaySpec) -> list[str]:
         """Return warnings about a gateway that is ready but whose connectivity is not fully confirmed.
