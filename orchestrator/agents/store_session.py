@@ -10,6 +10,7 @@ from fsm.ports import Clock
 from orchestrator.agents.problems import brief
 from orchestrator.agents.reports import Reports
 from orchestrator.agents.update_gate import Gate
+from orchestrator.store.generation import REPLACED
 from orchestrator.store.heartbeat import HeartbeatWriter
 from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
@@ -73,6 +74,11 @@ class AgentLink:
         self._adoptions = self._recollection.adoptions
 
     @property
+    def _outdated(self) -> bool:
+        """Whether the local cache is of a store that another has replaced since."""
+        return self._adoptions != self._recollection.adoptions
+
+    @property
     def refusal(self) -> str:
         """Why the agent distrusts the etcd cluster, as after a restore; empty if it is accepted or not reached yet."""
         return self._recollection.refusal
@@ -106,14 +112,15 @@ class AgentLink:
                 if _is_taken(error):
                     raise
                 reason = _reason(error)
-                self._recollection.saw(self.mirror.revision)
+                if not self._outdated:
+                    self._recollection.saw(self.mirror.revision)
                 if reason != self._refused:
                     self._log("the store refuses", reason=reason)
                 self._refused = reason
             await self._clock.sleep(REFUSED_PAUSE_S)
 
     async def _linked(self) -> None:
-        if self._adoptions != self._recollection.adoptions:
+        if self._outdated:
             self._listen()
         self._beat_revision = 0
         self.gate.born_revision = self._recollection.memory.born_revision
@@ -141,8 +148,8 @@ class AgentLink:
 
     def _require_accepted(self) -> None:
         """Raise StoreChanged if, at its last registration, the agent found etcd to be replaced or restored."""
-        if self.refusal:
-            raise StoreChanged(self.refusal)
+        if self.refusal or self._outdated:
+            raise StoreChanged(self.refusal or REPLACED)
 
     async def _verify_reports(self) -> None:
         """Periodically rewrite reports that someone else changed or deleted, which would otherwise stay wrong."""

@@ -2,7 +2,8 @@
 
 A store's generation is a UUID under the key `meta`. Each daemon saves the generation, the cluster id and the highest
 revision it has seen, and rejects a store that differs or went backwards, because fencing epochs would be reused. `bgplb
-store accept` gives such a store a new generation, which lists the ones that it succeeds.
+store accept` gives such a store a new generation, which lists the ones that it succeeds. `bgplb restore` does the same
+for a rebuilt server, and also records the time, because it cannot know the generations that came after its backup.
 
 A store in a newer format than this version reads is rejected in the same way, and cannot be accepted.
 
@@ -25,7 +26,8 @@ FORMAT = 2
 REMEMBER_EVERY_S = 10.0
 """Interval for saving the revision. After a restart, a restore of a backup younger than this goes unnoticed."""
 
-ACCEPT = "'bgplb store accept' makes it usable, if this is intended"
+ACCEPT = "'bgplb store accept' on the server or an orchestrator makes it usable, if this is intended"
+REPLACED = "the store was replaced by an accepted one; reading it again"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +43,8 @@ class Meta:
     schema: int = SCHEMA
     format: int = 1
     """The key layout. Releases without this field drop it when they rewrite `meta`, and the migration runs again."""
+    restored_ms: int = 0
+    """When `bgplb restore` last rebuilt the site, as Unix time; 0 if never. A later restore replaces all before it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,8 @@ class Memory:
     born_revision: int = 0
     went_back: bool = False
     schema: int = SCHEMA
+    restored_ms: int = 0
+    """That of the store's `Meta`."""
 
 
 def compare(memory: Memory, meta: Meta | None, cluster_id: int, revision: int) -> Memory | str:
@@ -104,11 +110,12 @@ def compare(memory: Memory, meta: Meta | None, cluster_id: int, revision: int) -
 
     Returns the updated values to save, or the reason to reject the store.
     """
-    generation = meta.generation if meta else ""
-    adopted = Memory(cluster_id, generation, revision)
+    generation, restored_ms = (meta.generation, meta.restored_ms) if meta else ("", 0)
+    adopted = Memory(cluster_id, generation, revision, restored_ms=restored_ms)
     if not memory.cluster_id:
         return adopted
-    if meta is not None and generation != memory.generation and memory.generation in meta.accepts:
+    succeeds = meta is not None and (memory.generation in meta.accepts or restored_ms > memory.restored_ms)
+    if succeeds and generation != memory.generation:
         return adopted
     if memory.generation and generation != memory.generation:
         what = f"is of generation {generation}" if meta else "has no generation: it is new, or was emptied"
@@ -117,7 +124,7 @@ def compare(memory: Memory, meta: Meta | None, cluster_id: int, revision: int) -
         return f"the store is cluster {cluster_id:x}; expected cluster {memory.cluster_id:x}; {ACCEPT}"
     if revision < memory.revision or memory.went_back:
         return f"the store went back; it is at revision {revision}, and was at {memory.revision} before; {ACCEPT}"
-    return replace(memory, generation=generation, revision=revision)
+    return replace(memory, generation=generation, revision=revision, restored_ms=restored_ms)
 
 
 class Recollection:
@@ -264,5 +271,6 @@ class Recollection:
             kv = await store.get(self._keys.meta)
             if kv is None:
                 return False
-            self.memory = replace(self.memory, generation=decode(kv.value, Meta, kv.key).generation)
+            meta = decode(kv.value, Meta, kv.key)
+            self.memory = replace(self.memory, generation=meta.generation, restored_ms=meta.restored_ms)
         return True

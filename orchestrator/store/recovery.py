@@ -6,7 +6,7 @@ change with a lower epoch than they have seen, so the counter must not fall behi
 
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fsm.ports import Clock
 from fsm.records import AgentRecord, EdgeGatewaySpec
@@ -58,7 +58,9 @@ class Standing:
         before = [agent.generation for agent in self.refusing()]
         if self.meta is not None:
             before += [self.meta.generation, *self.meta.accepts]
-        return Meta(generation, created, tuple(sorted(set(before))), format=self.meta.format if self.meta else 1)
+        return replace(
+            self.meta or Meta(""), generation=generation, created=created, accepts=tuple(sorted(set(before)))
+        )
 
 
 async def outlast(store: Store, keys: Keys, clock: Clock) -> None:

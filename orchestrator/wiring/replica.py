@@ -32,7 +32,7 @@ from orchestrator.store.bootstrap import Founder
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.connect import login_ends_ms
 from orchestrator.store.election import ROLE, Election
-from orchestrator.store.generation import FORMAT, Meta, Recollection
+from orchestrator.store.generation import FORMAT, REPLACED, Meta, Recollection
 from orchestrator.store.heartbeat import HeartbeatWriter
 from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
@@ -115,6 +115,8 @@ class Replica:
             log=log_event,
             recollection=self.recollection,
         )
+        self._adoptions = 0
+        """The number of stores that had replaced another when this replica began to run."""
         self._pools_in_folder = 0
         self.manifests = ""  # digest of the manifest folder, to detect replicas that disagree
         self.kubernetes = self._controller(config.kubernetes) if config.kubernetes is not None else None
@@ -204,6 +206,7 @@ class Replica:
         Call `register` first. If this raises StoreChanged or Refused, discard the replica.
         """
         settle_memory()
+        self._adoptions = self.recollection.adoptions
         await first_end(
             asyncio.create_task(self.registration.keep(self.registered_again), name="registration"),
             asyncio.create_task(self.registration.verify(), name="registration check"),
@@ -234,8 +237,8 @@ class Replica:
 
     def registered_again(self) -> None:
         """Handle re-registration after a lost lease. Raises StoreChanged if the store was replaced or restored."""
-        if self.recollection.refusal:
-            raise StoreChanged(self.recollection.refusal)
+        if self.recollection.refusal or self.recollection.adoptions != self._adoptions:
+            raise StoreChanged(self.recollection.refusal or REPLACED)
 
     async def know_the_store(self) -> None:
         """Give a new etcd store a generation ID (leader only), then keep saving its latest revision to local disk."""

@@ -243,6 +243,25 @@ async def test_another_store_is_not_obeyed_and_told_so_until_it_is_accepted(net:
     assert net.observed() is not None
 
 
+@pytest.mark.parametrize("watch_is_late", [False, True])
+async def test_a_store_that_is_accepted_before_the_agent_meets_it_is_followed(net: Net, watch_is_late: bool) -> None:
+    """As after `bgplb restore`. Nothing of the old store, such as its revision, may be applied to the new one."""
+    found(net, "one")
+    linked = net.start()
+    await net.clock.advance(30.0)
+    net.server.commit([Put(DESIRED, b"old")])
+    await net.clock.advance(1.0)
+    linked.store.late = watch_is_late
+    net.server.wipe()
+    found(net, "two", accepts=("one",))
+    net.server.commit([Put(DESIRED, b"new")])
+    await net.clock.advance(1.0)
+    linked.store.late = False
+    await net.clock.advance(15.0)
+    assert (linked.link.refusal, registered(net).refuses, registered(net).generation) == ("", "", "two")
+    assert linked.told[-1].value == b"new"
+
+
 async def test_what_was_seen_is_remembered_over_a_restart(net: Net) -> None:
     found(net, "one")
     saved: list[Memory] = []

@@ -47,7 +47,7 @@ def stored_format(plane):
 
 def assert_migrated(plane, site):
     store = {key: kv.value.decode() for key, kv in plane.durable().items()}
-    assert json.loads(store[KEYS.meta]) == json.loads(site.store[KEYS.meta]) | {"format": FORMAT}
+    assert json.loads(store[KEYS.meta]) == json.loads(site.store[KEYS.meta]) | {"format": FORMAT, "restored_ms": 0}
     assert store.keys() >= site.store.keys() - site.leased - LEGACY.keys()
     assert not store.keys() & LEGACY.keys()
     for key, text in site.store.items():
