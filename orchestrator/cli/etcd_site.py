@@ -77,12 +77,14 @@ def update_cluster(env: Environment, root: "Etcd", orchestrators: "Sequence[Deci
     """
     import asyncio
 
-    from orchestrator.site.etcd.growth import add_member, entry_of, non_voters
+    from orchestrator.site.etcd.growth import add_member, entry_of, non_voters, update_peer_url
     from orchestrator.store.connect import read_login
 
     login = read_login(root)
     if not (members := _member_list(env, root.endpoints, login)):
         raise CliError(Exit.UNREACHABLE, f"etcd does not list its members ({', '.join(root.endpoints)})")
+    if len(orchestrators) == 1 and entry_of(orchestrators[0], members):  # only a single server can change its address
+        asyncio.run(update_peer_url(orchestrators[0], env.clock, root.endpoints[0], login))
     new = non_voters(orchestrators, members)
     unlisted = [host for host in new if entry_of(host, members) is None]
     if absent := [name for name, ready in listening(unlisted, CLIENTS).items() if not ready]:

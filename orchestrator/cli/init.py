@@ -6,22 +6,31 @@ import os
 import pwd
 import shutil
 import socket
-from contextlib import suppress
+from collections.abc import Callable
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from orchestrator.cli import host_setup, site, site_join
-from orchestrator.cli.environment import CliError, Environment, Exit, environment
+from orchestrator.cli.environment import CliError, Environment, Exit, cli_config, environment
 from orchestrator.cli.etcd_site import await_member
-from orchestrator.cli.host_setup import OpenFirewallOption, unicast
+from orchestrator.cli.host_setup import OpenFirewallOption
+from orchestrator.cli.server_address import (
+    LocalAddressOption,
+    after_move,
+    describe_host,
+    move,
+    parse_endpoint,
+    requested_location,
+)
 from orchestrator.cli.token import DEFAULT_TTL, HAS_CLUSTER, has_cluster, join_command, parse_ttl
 
 if TYPE_CHECKING:
     from orchestrator.doctor.finding import Finding
     from orchestrator.site.description import Decider
     from orchestrator.site.firewall import Opening
+    from orchestrator.site.join.access import Access
     from orchestrator.site.server import Server
 
 GATEWAY_PORTS = 8
@@ -34,12 +43,7 @@ def init(
         str | None,
         typer.Option(metavar="HOST", help="Public IP address or host name. Default: the address of the default route."),
     ] = None,
-    local_address: Annotated[
-        str | None,
-        typer.Option(
-            metavar="IP", help="Behind 1:1 NAT: the address on this host. Default: that of the default route."
-        ),
-    ] = None,
+    local_address: LocalAddressOption = None,
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help="Name of this server. Default: the host name.")
     ] = None,
@@ -56,7 +60,7 @@ def init(
 
     It starts etcd, an orchestrator and the edge. You may edit /etc/bgplb/site/site.yaml and the manifests in
     /etc/bgplb/manifests. Running it again applies site.yaml, completes an interrupted run and prints a new token.
-    'bgplb reset' undoes it.
+    With another --address, it moves the server there. 'bgplb reset' undoes it.
 
     With --kubernetes, the orchestrators, the gateways and the manifests are in a cluster, which only dials out.
 
@@ -68,22 +72,31 @@ def init(
     """
     env = environment(ctx)
     with host_setup.as_root(env):
+        from orchestrator.site.backup.restore import require_finished
         from orchestrator.site.server import read_server
 
-        address = address and _endpoint(address)
+        require_finished(env.etc)
+        address, location = address and parse_endpoint(address), None
         if (server := read_server(env.etc)) is None:
-            text, units = _prepare_first_run(env, _describe_host(name, address, local_address), port, kubernetes)
+            text, units = _prepare_first_run(env, describe_host(name, address, local_address), port, kubernetes)
         else:
-            _check_unchanged(server, kubernetes, name, address, local_address, port)
+            _check_unchanged(server, kubernetes, name, port)
+            location = requested_location(server, address, local_address)
             text, units = "", _prepare_repeat(env, server)
         with host_setup.exclusive(env):
-            server = _create_site_file(env, text)
-            _set_up(env, server, units)
-            openings = _openings(env, server)
+            before = _create_site_file(env, text)
+            server = move(env, before, location) if location else before
+            set_up(env, server, units)
+            openings = firewall_openings(env, server)
             host_setup.check_firewall(env, openings, add=open_firewall)
-        public = ", ".join(f"{each.protocol.upper()} {each.ports('-')}" for each in openings if not each.in_tunnel)
-        print(f"\n{server.name} is running at {server.endpoint}. A provider's firewall must allow {public}.")
-        print(_next_steps(env, server, open_firewall))
+        print(running_at(server, openings))
+        print(after_move(before, server) or _next_steps(env, server, open_firewall))
+
+
+def running_at(server: "Server", openings: "list[Opening]") -> str:
+    """Return the closing message, with the ports that must be reachable from the internet."""
+    public = ", ".join(f"{each.protocol.upper()} {each.ports('-')}" for each in openings if not each.in_tunnel)
+    return f"\n{server.name} is running at {server.endpoint}. A provider's firewall must allow {public}."
 
 
 def _prepare_first_run(
@@ -95,7 +108,7 @@ def _prepare_first_run(
 
     host_setup.require_unconfigured(env)
     join = Join(host=host.name, port=port or JOIN_PORT, kubernetes=kubernetes)
-    return site_text(host, join), asyncio.run(_check_host(env, join.port, kubernetes))
+    return site_text(host, join), asyncio.run(check_host(env, join.port, kubernetes))
 
 
 def _prepare_repeat(env: Environment, server: "Server") -> dict[str, str]:
@@ -103,7 +116,7 @@ def _prepare_repeat(env: Environment, server: "Server") -> dict[str, str]:
     from orchestrator.site.install import RECORD
 
     etcd_is_ours = (env.etc / RECORD).exists()
-    return asyncio.run(_check_host(env, None if etcd_is_ours else server.port, server.kubernetes))
+    return asyncio.run(check_host(env, None if etcd_is_ours else server.port, server.kubernetes))
 
 
 def _create_site_file(env: Environment, text: str) -> "Server":
@@ -130,63 +143,19 @@ def _next_steps(env: Environment, server: "Server", open_firewall: bool) -> str:
     return f"Run this on each gateway within {DEFAULT_TTL}:\n\n    {command}{' --open-firewall' * open_firewall}"
 
 
-def _endpoint(address: str) -> str:
-    """Return the value of --address in canonical form."""
-    from pydantic import TypeAdapter
-
-    from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
-
-    with suppress(ValueError):
-        return unicast("--address", str(ip_address(address)))
-    try:
-        return TypeAdapter(Endpoint).validate_python(address.lower())
-    except ValueError:
-        raise CliError(Exit.BAD_INPUT, f"--address {address!r}: must be {ENDPOINT_RULE}") from None
-
-
-def _describe_host(name: str | None, public: str | None, local: str | None) -> "Decider":
-    """Build this host's entry for site.yaml, taking omitted options from its host name, interfaces and routes."""
-    from dataplane.nft.firewall import is_private
-    from fsm.overlap import span
-    from orchestrator.config.sections import NAME_RULE
-    from orchestrator.site.description import Decider
-    from orchestrator.site.local_network import INTERNET, addresses, uplink
-
-    if "." in (name := host_setup.host_name(name)):
-        raise CliError(Exit.BAD_INPUT, f"--name {name!r}: must be {NAME_RULE}")
-    try:
-        found = {ip_address(each[4][0]) for each in socket.getaddrinfo(public, None)} if public else set()
-    except socket.gaierror as error:
-        raise CliError(Exit.BAD_INPUT, f"--address {public!r}: {error.strerror}; create its DNS record") from error
-    version = min((ip.version for ip in found), default=4)
-    own = sorted(addresses() & {str(ip) for ip in found if ip.version == version and not ip.is_loopback})
-    if local is not None:
-        local = unicast("--local-address", local, local=True)
-    elif own:
-        local = own[0]
-    elif route := asyncio.run(uplink(INTERNET[version], INTERNET[6])):
-        local = route.address
-    else:
-        raise CliError(Exit.PREREQUISITE, "this host has no default route; give its address with --local-address")
-    if public is None and is_private(span(local)):
-        fix = f"behind 1:1 NAT, give the public one with --address; if gateways reach it, use --address {local}"
-        raise CliError(Exit.BAD_INPUT, f"this host's address {local} is private: {fix}")
-    return Decider(name=name, address=local, endpoint=None if public == local else public)
-
-
 def _check_unchanged(server: "Server", kubernetes: bool, *given: object) -> None:
     """Refuse options that differ from the first run's, because certificates and gateways depend on those."""
     if kubernetes and not server.kubernetes:
         text = "--kubernetes: this server was set up without it; to start over, run 'bgplb reset'"
         raise CliError(Exit.REFUSED, text)
-    before = {"name": server.name, "address": server.endpoint, "local-address": server.address, "port": server.port}
+    before = {"name": server.name, "port": server.port}
     for (option, old), new in zip(before.items(), given, strict=True):
         if new not in (None, old):
             text = f"--{option} {new!r}: this server was set up with {old}; to start over, run 'bgplb reset'"
             raise CliError(Exit.REFUSED, text)
 
 
-async def _check_host(env: Environment, new_port: int | None, kubernetes: bool = False) -> dict[str, str]:
+async def check_host(env: Environment, new_port: int | None, kubernetes: bool = False) -> dict[str, str]:
     """Check the prerequisites and return the unit files to install. `new_port` is the join port on a first run."""
     from orchestrator.site import preflight, systemd
     from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT
@@ -195,10 +164,10 @@ async def _check_host(env: Environment, new_port: int | None, kubernetes: bool =
     preflight.check_programs()
     if await systemd.show("etcd", "LoadState") != "loaded":
         raise CliError(Exit.PREREQUISITE, "etcd.service is missing or masked: install the package etcd-server")
+    fix = "nothing was changed. To use your own etcd, see 'Manual setup' in docs/install.md"
+    if (new_port is not None or await preflight.runs_other_etcd()) and (why := await preflight.etcd_in_use(env.clock)):
+        raise CliError(Exit.REFUSED, f"this host's etcd is in use: {why}; {fix}")
     if new_port is not None:
-        fix = "nothing was changed. To use your own etcd, see 'Manual setup' in docs/install.md"
-        if why := await preflight.etcd_in_use(env.clock):
-            raise CliError(Exit.REFUSED, f"this host's etcd is in use: {why}; {fix}")
         if await systemd.show("etcd", "ActiveState") != "active" and any(map(_in_use, (CLIENT_PORT, PEER_PORT))):
             raise CliError(Exit.REFUSED, f"another program uses etcd's TCP port {CLIENT_PORT} or {PEER_PORT}; {fix}")
         if new_port in (CLIENT_PORT, PEER_PORT) or _in_use(new_port):
@@ -216,15 +185,19 @@ def _in_use(port: int) -> bool:
     return False
 
 
-def _set_up(env: Environment, server: "Server", units: dict[str, str]) -> None:
+def set_up(
+    env: Environment, server: "Server", units: dict[str, str], fill_etcd: Callable[[], None] | None = None
+) -> None:
     """Generate and install the server's certificates and configuration, and start its services.
 
-    These include the HTTPS endpoint at which gateways join, and the certificate renewal timer.
+    These include the HTTPS endpoint at which gateways join, and the certificate renewal timer. `fill_etcd` is called
+    when only etcd runs.
     """
     from dataplane.host import atomic_file
     from orchestrator.site import systemd
     from orchestrator.site.gateway_lists import valid_manifests
     from orchestrator.site.generate import read
+    from orchestrator.site.join.registry import Registry
     from orchestrator.site.server import GROUP_FILE, RECORDS, SITE_FILE, group_text
     from orchestrator.store.connect import UNIT_USER
 
@@ -245,13 +218,25 @@ def _set_up(env: Environment, server: "Server", units: dict[str, str]) -> None:
     listen = f"[Socket]\nListenStream=\nListenStream={server.port}\n"
     asyncio.run(systemd.install_units(units | {f"{systemd.JOIN_SOCKET}.d/{systemd.DROP_IN}": listen}))
     machine = plan.machine(server.name, "orchestrator", file.parent / "pki")
-    site_join.install_and_start(env, machine)
+    site_join.install_and_start(env, machine, fill_etcd)
     if step := await_member(env, machine):
         raise CliError(Exit.UNREACHABLE, f"etcd has no quorum; next: {step}")
     site_join.wait_until_healthy(env, server.name, lambda: _unready(env, server))
     if step := site.update_etcd(env, plan, file):
         print(f"next: {step}")
+    with Registry(records).locked() as joined:  # etcd may be newer than the files
+        asyncio.run(root_access(env).add_users(joined.etcd_users()))
     asyncio.run(_start_endpoint(env, server))
+
+
+def root_access(env: Environment) -> "Access":
+    """Return a server's access to etcd as root. Raises CliError and OSError."""
+    from orchestrator.site.join.access import Access
+    from orchestrator.site.server import SITE_FILE
+    from orchestrator.store.connect import read_tls
+
+    etcd = cli_config(env, (env.etc / SITE_FILE).with_name("etcd-root.yaml")).etcd
+    return Access(etcd.endpoints, env.clock, read_tls(etcd))
 
 
 def _unready(env: Environment, server: "Server") -> "list[Finding]":
@@ -284,7 +269,7 @@ async def _start_endpoint(env: Environment, server: "Server") -> None:
     await Client(server.address, server.port).fetch_ca(ca_pin(env))
 
 
-def _openings(env: Environment, server: "Server") -> "list[Opening]":
+def firewall_openings(env: Environment, server: "Server") -> "list[Opening]":
     from orchestrator.intent.groups import TunnelSettings
     from orchestrator.site.etcd.settings import CLIENT_PORT
     from orchestrator.site.firewall import BFD, BGP, Opening

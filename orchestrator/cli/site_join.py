@@ -107,18 +107,29 @@ def _check_host(machine: "Machine", file: Path) -> None:
         raise CliError(Exit.PREREQUISITE, f"{text}; install them, or use this host's own file")
 
 
-def install_and_start(env: Environment, machine: "Machine") -> None:
-    """Install a bundle's files and start its services. Raises CliError."""
+def install_and_start(env: Environment, machine: "Machine", fill_etcd: Callable[[], None] | None = None) -> None:
+    """Install a bundle's files and start its services. Raises CliError.
+
+    `fill_etcd` is called once this host's etcd member serves, before any other service is started.
+    """
     import asyncio
 
     from orchestrator.cli.host_setup import as_root
     from orchestrator.site.host_bundle import files_of
+    from orchestrator.site.preflight import runs_other_etcd
     from orchestrator.site.systemd import separate_orchestrator
 
     with as_root(env):
         restart = install_files(env, machine, files_of(machine, env.etc))
         if machine.role == "orchestrator":
             asyncio.run(separate_orchestrator(machine.agent is not None))
+            if asyncio.run(runs_other_etcd()):  # also if no file changed, as when they were copied here
+                restart = (*restart, "etcd")
+        if fill_etcd is not None:
+            start_units(env, ("etcd",), restart)
+            await_member(env, machine)
+            fill_etcd()
+            restart = tuple(unit for unit in restart if unit != "etcd")
         start_units(env, tuple(machine.units), restart)
 
 

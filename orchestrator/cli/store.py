@@ -5,6 +5,7 @@ An epoch is a number that rises with each assignment of a pool to a gateway, so 
 
 import uuid
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 WAIT_S = 10.0
 POLL_S = 0.25
 OBEYED_WITHIN_S = 10.0
+WRITERS = ("orchestrator.yaml", "site/etcd-root.yaml")
+"""A cluster's server has only the second."""
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -33,11 +36,11 @@ app = typer.Typer(
 def init(ctx: typer.Context, config: ConfigOption = None) -> None:
     """Initialise an unused etcd. Rarely needed: the first leader does this automatically.
 
-    Needs an orchestrator's credentials if etcd has access control.
+    Run it as root on the server or an orchestrator. Elsewhere, give an orchestrator's credentials with --config.
 
     \b
     Example:
-      bgplb store init --config /etc/bgplb/orchestrator.yaml
+      bgplb store init
     """
     env = environment(ctx)
 
@@ -58,7 +61,7 @@ def init(ctx: typer.Context, config: ConfigOption = None) -> None:
             raise CliError(Exit.REFUSED, "another client initialised etcd concurrently")
         return meta.generation
 
-    print(f"the store has generation {with_store(env, config, run)}")
+    print(f"the store has generation {with_store(env, config or _writer_config(env), run)}")
 
 
 @app.command()
@@ -83,11 +86,11 @@ def accept(
     Until you run this, the daemons refuse that etcd, and traffic stays where it is. The command waits up to 15 s for
     the report of every edge, so that no epoch is used twice. If etcd was emptied, name the edges with --edge.
 
-    Needs an orchestrator's credentials if etcd has access control.
+    Run it as root on the server or an orchestrator. Elsewhere, give an orchestrator's credentials with --config.
 
     \b
     Example:
-      bgplb store accept --edge edge-1 --config /etc/bgplb/orchestrator.yaml
+      bgplb store accept --edge edge-1
     """
     env = environment(ctx)
 
@@ -107,7 +110,12 @@ def accept(
         print(f"the next epoch is {state.highest_epoch() + 1}; the store has generation {meta.generation}")
         await _await_acceptance(env, store, keys)
 
-    with_store(env, config, run)
+    with_store(env, config or _writer_config(env), run)
+
+
+def _writer_config(env: Environment) -> Path | None:
+    """Return this host's configuration that may write the store's identity, as cli.yaml's operator may not."""
+    return next((file for name in WRITERS if env.is_root() and (file := env.etc / name).is_file()), None)
 
 
 def _new_meta(env: Environment, state: "Standing") -> "Meta":

@@ -6,6 +6,7 @@ A host bundle is one file with the names, addresses, certificates and manifests 
 import errno
 import pwd
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
@@ -86,6 +87,7 @@ def compare(etc: Path, machine: str, wanted: Mapping[str, File]) -> Change:
         if found is None or found in (before.files.get(name), *before.coming.get(name, ()))
     }
     write = {name: wanted[name] for name in new if on_disk[name] != new[name] and name in ours}
+    write |= {name: wanted[name] for name in new if on_disk[name] == new[name] and _misowned(etc / name, wanted[name])}
     changed = [name for name in new if on_disk[name] != new[name] and name not in ours]
     if "ca.pem" in changed:
         raise Foreign(f"{etc}/ca.pem is a different CA: this host belongs to another site")
@@ -99,6 +101,13 @@ def compare(etc: Path, machine: str, wanted: Mapping[str, File]) -> Change:
         changed=(*changed, *(name for name in gone if name not in ours)),
         record=Record(machine, files, tuple(sorted(restart))),
     )
+
+
+def _misowned(path: Path, file: File) -> bool:
+    """Whether a key has the wrong owner, as after it was copied from a host with other user IDs."""
+    with suppress(FileNotFoundError):
+        return file.secret and path.stat().st_uid != _user(file.owner)[0]
+    return False
 
 
 def carry_out(etc: Path, change: Change) -> None:

@@ -24,6 +24,11 @@ def check_programs() -> None:
         raise ProgramMissing(BIRD.name, "bird2", (str(BIRD.parent),))
 
 
+async def runs_other_etcd() -> bool:
+    """Whether etcd.service is up without the site's data, as after Debian's package has started it."""
+    return not ETCD_DATA.exists() and await show("etcd", "ActiveState") == "active"
+
+
 async def etcd_in_use(clock: Clock) -> str:
     """Return why this host's etcd.service appears to be in use, such as custom settings or data, or "" if unused."""
     if ETCD_DATA.exists():

@@ -39,7 +39,14 @@ def read_server(etc: Path) -> Server | None:
     file = etc / SITE_FILE
     if not file.exists() or (site := load(file, Site)).join is None:
         return None
-    join, manifests = site.join, Path(os.path.normpath(file.parent / site.manifests))
+    return server_of(etc, site)
+
+
+def server_of(etc: Path, site: Site) -> Server:
+    """Return the server of a site whose file belongs in `etc`. Raises ValueError if the site has no `join`."""
+    if (join := site.join) is None:
+        raise ValueError("the site has no server")
+    manifests = Path(os.path.normpath((etc / SITE_FILE).parent / site.manifests))
     host = next(each for each in site.orchestrators if each.name == join.host)
     return Server(host.name, host.address, host.public, join.port, join.group, manifests, site)
 

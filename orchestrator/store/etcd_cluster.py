@@ -57,6 +57,15 @@ class EtcdCluster:
 
         await self._members.call(f"addition of {peer_url}", invoke, write=False)  # etcd rejects a duplicate
 
+    async def set_peer_url(self, moved: ClusterMember, peer_url: str) -> None:
+        """Change the URL at which other members reach a member."""
+        request = pb.MemberUpdateRequest(ID=moved.id, peerURLs=[peer_url])
+
+        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
+            return member.cluster.MemberUpdate(request, metadata=metadata, timeout=timeout_s)
+
+        await self._members.call(f"update of {moved.name}", invoke, write=False)
+
     async def promote(self, learner: ClusterMember) -> None:
         """Make a learner a voting member. etcd refuses until the learner has caught up."""
         request = pb.MemberPromoteRequest(ID=learner.id)

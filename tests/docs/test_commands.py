@@ -33,7 +33,7 @@ def fault(words: list[str]) -> str:
     context = type(ROOT).context_class(ROOT, info_name="bgplb")
     options: set[str] = {"-h", "--help"}
     for word in words:
-        if word.startswith("-"):
+        if word.startswith("-") and word != "-":
             options |= {
                 option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)
             }

@@ -355,14 +355,24 @@ def restore(scene: Scene) -> None:
     scene.for_s(0.5, 5.0, lambda: world.restore(backup))
 
 
-def wipe(scene: Scene) -> None:
-    """The edges and etcd are installed anew, so nobody knows the highest epoch. The operator accepts the store."""
-    world = scene.world
-    for edge in world.edges.values():
+def _reinstall_edges(scene: Scene) -> None:
+    for edge in scene.world.edges.values():
         edge.cut_power()
         edge.forget()
         scene.for_s(0.5, 4.0, edge.power_on)
-    world.restore((1, {}, {}))
+
+
+def wipe(scene: Scene) -> None:
+    """The edges and etcd are installed anew, so nobody knows the highest epoch. The operator accepts the store."""
+    _reinstall_edges(scene)
+    scene.world.restore((1, {}, {}))
+
+
+def rebuild(scene: Scene) -> None:
+    """`bgplb backup`; later the edges and etcd are lost, and `bgplb restore` follows. Nobody accepts the store."""
+    world = scene.world
+    backup = world.server_backup()
+    scene.for_s(0.5, 5.0, lambda: (_reinstall_edges(scene), world.restore_server(backup)))
 
 
 FAULTS: dict[str, Fault] = {
@@ -374,6 +384,6 @@ FAULTS: dict[str, Fault] = {
         link_cut, one_way_cut, deaf_gateway, blip, saturate, lan_cut, forwards_nothing,
         store_cut, store_mute, store_void, store_lossy, transaction_lost, store_deaf, store_late, compaction,
         lease_ends,
-        etcd_elects, etcd_down, etcd_slow, restore, wipe,
+        etcd_elects, etcd_down, etcd_slow, restore, wipe, rebuild,
     )
 }  # fmt: skip

@@ -5,14 +5,18 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from typing import Any
 
 from fsm.records import EdgeGatewaySpec, EdgeSpec, HistoryEntry, PoolRecord, PoolSpec, Request
 from orchestrator.intent.loader import Intent
+from orchestrator.site.backup import archive
+from orchestrator.site.backup.create import durable_keys
+from orchestrator.site.backup.restore import next_counter, next_meta
 from orchestrator.store import recovery
-from orchestrator.store.port import Put, StoreError
+from orchestrator.store.port import KeyValue, Put, StoreError
 from orchestrator.store.records import decode, encode
 from tests.sim.etcd import Backup, Line, SimEtcd, SimStore
 from tests.sim.hosts import EdgeHost, GatewayHost, Host, OrchestratorHost
@@ -126,6 +130,23 @@ class Installation:
         if self._accepting is not None:
             self._accepting.cancel()  # one operator, who puts a store back or accepts it
         self._accepting = self.loop.create_task(self._accept(), context=NOBODY.copy())
+
+    def server_backup(self) -> archive.Backup:
+        """What `bgplb backup` saves of etcd."""
+        header = archive.Header(archive.FORMAT, "0", self._today())
+        return archive.Backup(header, archive.EtcdContent(durable_keys(self.etcd.items.values()), {}), {})
+
+    def restore_server(self, backup: archive.Backup) -> None:
+        """Replace etcd with the one that `bgplb restore` has filled."""
+        meta = next_meta(backup, f"generation-{self.number()}", self._today())
+        counter = next_counter(backup, self._today())
+        keys = backup.etcd.keys | {KEYS.meta: encode(meta), KEYS.epoch_counter: encode(counter)}
+        self.etcd.restore((2, {key: KeyValue(key, value, 2, 2, 0) for key, value in keys.items()}, {}))
+        self.judge.restored()
+
+    def _today(self) -> datetime:
+        """The time on a new server, whose clock no fault has set."""
+        return datetime.fromtimestamp(BEGIN_MS / 1000 + self.loop.now, UTC)
 
     async def _accept(self) -> None:
         """Repeat `bgplb store accept` until all daemons are registered and none rejects the store."""

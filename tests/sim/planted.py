@@ -23,6 +23,7 @@ from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.leader import gateway_health, reconciler, transactions
 from orchestrator.leader.transactions import Interpreter
+from orchestrator.store import generation
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.mirror import Mirror
@@ -138,6 +139,10 @@ def _zero_is_absent(mod_revision):
     return changed
 
 
+def _ignores_restores(compare):
+    return lambda memory, meta, *rest: compare(memory, meta and replace(meta, restored_ms=0), *rest)
+
+
 def _over(_record: object, _view: object) -> Event:
     return Event(PoolEvent.PATHS_REMOVED, "confirmed")
 
@@ -207,6 +212,10 @@ PLANTED: dict[str, Planted] = {
     "an epoch counter of 0 is taken for an absent key": Planted(
         _wrapped(Knowledge, "mod_revision", _zero_is_absent),
         ("L1",), (Step("wipe"),),
+    ),
+    "a restored server succeeds only the generations in its backup": Planted(
+        _wrapped(generation, "compare", _ignores_restores), ("L1", "S4"),
+        (Step("rebuild", lasting=0.1), Step("rebuild", 0.0, lasting=8.0)),
     ),
     "a deletion waits for nobody": Planted(
         lambda: evaluate._BY_STATE.__setitem__(PoolState.TERMINATING, _over), ("L1", "S4"),

@@ -77,6 +77,8 @@ IN_PODS = tuple(f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "s
 HOST_SETUP = (
     "init",
     "join",
+    "backup",
+    "restore",
     "renew",
     "reset",
     "gateway remove",
@@ -85,7 +87,7 @@ HOST_SETUP = (
     "token list",
     "token revoke",
 )
-"""They change their host, so `test_init_join.py` runs them under systemd and searches their output."""
+"""They change their host, so `test_init_join.py` and `test_restore.py` run them and search their output."""
 WRONG_USAGE = 2
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 

@@ -24,6 +24,14 @@ def non_voters(hosts: Sequence[Decider], members: Sequence[ClusterMember]) -> li
     return learners + [host for host in hosts if entry_of(host, members) is None]
 
 
+async def update_peer_url(host: Decider, clock: Clock, endpoint: str, root: Login) -> None:
+    """Record a sole member's current address, at which added members will look for it. Raises StoreError."""
+    async with open_cluster([endpoint], clock, root) as cluster:
+        members, peer_url = await cluster.members(), url(host.public, PEER_PORT)
+        if len(members) == 1 and members[0].peer_urls != (peer_url,):
+            await cluster.set_peer_url(members[0], peer_url)
+
+
 async def add_member(host: Decider, endpoints: Sequence[str], clock: Clock, root: Login) -> None:
     """Make `host` a voting member of the cluster whose voters are at `endpoints`.
 

@@ -17,6 +17,14 @@ from orchestrator.store.port import Delete, DeletePrefix, Op, Put, Refused
 from orchestrator.store.records import encode
 
 KEYS = Keys()
+_ROLE = re.compile(rf"{auth.OWN}(?:(orchestrator|operator)|(?:edge|node)-[a-z0-9][-.a-z0-9]*)")
+
+
+def principal_for(user: str, role: str) -> auth.Principal:
+    """Return `user` with the permissions that this version gives to the etcd role `role`. Raises ValueError."""
+    if not user.startswith(auth.OWN) or (match := _ROLE.fullmatch(role)) is None:
+        raise ValueError(f"user {user} with role {role}: must be a user and a role of bgplb")
+    return replace(auth.principal_of(KEYS, f"{role}-any" if match[1] else role), user=user)
 
 
 @dataclass(frozen=True)
@@ -48,6 +56,20 @@ class Access:
         """Create `user` with the permissions of the gateway's node agent."""
         async with self._connected() as etcd:
             for step in auth.steps(await etcd.read(), [replace(auth.agent(KEYS, "node", gateway), user=user)], ()):
+                await etcd.do(step, {})
+
+    async def roles_by_user(self) -> dict[str, str]:
+        """Return the role of each user that has one of bgplb's roles."""
+        async with self._connected() as etcd:
+            users = (await etcd.read()).users
+        own = ((user, roles) for user, roles in users.items() if user != auth.ROOT)
+        return {user: role for user, roles in own for role in sorted(roles) if _ROLE.fullmatch(role)}
+
+    async def add_users(self, roles: Mapping[str, str]) -> None:
+        """Create the missing users and roles of a mapping from user to role."""
+        wanted = [principal_for(user, role) for user, role in roles.items()]
+        async with self._connected() as etcd:
+            for step in auth.steps(await etcd.read(), wanted, ()):
                 await etcd.do(step, {})
 
     async def set_cluster_users(self, users: Mapping[str, tuple[str, str]]) -> None:

@@ -13,8 +13,10 @@ from pathlib import Path
 import msgspec
 
 from dataplane.host import atomic_file
-from orchestrator.site.join.protocol import Denied, Token
+from orchestrator.site.join.protocol import Denied, Token, user_of
+from orchestrator.store.auth import OWN
 
+FILE = "registry.json"
 KEEP_EXPIRED = timedelta(days=30)
 NEW_TOKEN = "run 'bgplb token create' on the server for a new one"  # noqa: S105
 
@@ -75,6 +77,15 @@ class Records(msgspec.Struct):
     revoked: list[str] = []
     cluster: Cluster | None = None
 
+    def etcd_users(self) -> dict[str, str]:
+        """Map the etcd user of each joined gateway, and of the cluster's daemons, to its etcd role."""
+        joined = ((name, each.key) for name, each in self.gateways.items() if each.key not in self.revoked)
+        users = {user_of(name, key): f"{OWN}node-{name}" for name, key in joined}
+        if self.cluster is not None and self.cluster.key not in self.revoked:
+            users |= {login.user: f"{OWN}orchestrator" for login in self.cluster.orchestrators.values()}
+            users |= {login.user: f"{OWN}node-{name}" for name, login in self.cluster.nodes.items()}
+        return users
+
     def add_token(
         self, token: Token, now: datetime, ttl: timedelta, uses: int = 0, name: str = "", *, cluster: bool = False
     ) -> None:
@@ -112,7 +123,7 @@ class Registry:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._file = folder, folder / "registry.json"
+        self._folder, self._file = folder, folder / FILE
 
     @contextmanager
     def locked(self) -> Iterator[Records]:

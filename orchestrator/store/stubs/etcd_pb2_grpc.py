@@ -633,6 +633,11 @@ class ClusterStub:
                 request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddRequest.SerializeToString,
                 response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddResponse.FromString,
                 _registered_method=True)
+        self.MemberUpdate = channel.unary_unary(
+                '/etcdserverpb.Cluster/MemberUpdate',
+                request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberUpdateRequest.SerializeToString,
+                response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberUpdateResponse.FromString,
+                _registered_method=True)
         self.MemberPromote = channel.unary_unary(
                 '/etcdserverpb.Cluster/MemberPromote',
                 request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberPromoteRequest.SerializeToString,
@@ -650,6 +655,12 @@ class ClusterServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MemberAdd(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MemberUpdate(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -673,6 +684,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.MemberAdd,
                     request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddRequest.FromString,
                     response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddResponse.SerializeToString,
+            ),
+            'MemberUpdate': grpc.unary_unary_rpc_method_handler(
+                    servicer.MemberUpdate,
+                    request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberUpdateRequest.FromString,
+                    response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberUpdateResponse.SerializeToString,
             ),
             'MemberPromote': grpc.unary_unary_rpc_method_handler(
                     servicer.MemberPromote,
@@ -734,6 +750,33 @@ class Cluster:
             '/etcdserverpb.Cluster/MemberAdd',
             orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddRequest.SerializeToString,
             orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberAddResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MemberUpdate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.Cluster/MemberUpdate',
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberUpdateRequest.SerializeToString,
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberUpdateResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -190,6 +190,7 @@ class ClusterStub:
     def __new__(cls, channel: _aio.Channel) -> ClusterAsyncStub: ...
     MemberList: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberListRequest, _etcd_pb2.MemberListResponse]
     MemberAdd: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberAddRequest, _etcd_pb2.MemberAddResponse]
+    MemberUpdate: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberUpdateRequest, _etcd_pb2.MemberUpdateResponse]
     MemberPromote: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberPromoteRequest, _etcd_pb2.MemberPromoteResponse]
 
 @_typing.type_check_only
@@ -197,6 +198,7 @@ class ClusterAsyncStub(ClusterStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     MemberList: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberListRequest, _etcd_pb2.MemberListResponse]  # type: ignore[assignment]
     MemberAdd: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberAddRequest, _etcd_pb2.MemberAddResponse]  # type: ignore[assignment]
+    MemberUpdate: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberUpdateRequest, _etcd_pb2.MemberUpdateResponse]  # type: ignore[assignment]
     MemberPromote: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberPromoteRequest, _etcd_pb2.MemberPromoteResponse]  # type: ignore[assignment]
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
@@ -213,6 +215,13 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _etcd_pb2.MemberAddRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_etcd_pb2.MemberAddResponse, _abc.Awaitable[_etcd_pb2.MemberAddResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def MemberUpdate(
+        self,
+        request: _etcd_pb2.MemberUpdateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_etcd_pb2.MemberUpdateResponse, _abc.Awaitable[_etcd_pb2.MemberUpdateResponse]]: ...
 
     @_abc_1.abstractmethod
     def MemberPromote(

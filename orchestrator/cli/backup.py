@@ -1,0 +1,74 @@
+"""`bgplb backup`: save a server's state in one file."""
+
+import asyncio
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from orchestrator.cli import host_setup
+from orchestrator.cli.environment import CliError, Environment, Exit, environment
+from orchestrator.cli.init import root_access
+
+STANDARD_STREAM = "-"
+
+
+def backup(
+    ctx: typer.Context,
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The file to write, or - for standard output.")],
+) -> None:
+    """Save all that 'bgplb restore' needs to rebuild this server: /etc/bgplb and the content of etcd.
+
+    The site keeps running. FILE is replaced only by a complete backup. It holds the CA's key and is not encrypted, so
+    only root may read it. Keep a copy on another host.
+
+    \b
+    Examples:
+      bgplb backup /root/bgplb.tar.gz
+      ssh root@server bgplb backup - > bgplb.tar.gz
+    """
+    env = environment(ctx)
+    with host_setup.as_root(env):
+        from dataplane.host import atomic_file
+        from orchestrator.site.backup.archive import BadBackup, pack, unpack
+        from orchestrator.site.backup.create import collect
+        from orchestrator.site.backup.restore import require_finished
+
+        _check_destination(env, file)
+        if len(host_setup.require_server(env).site.orchestrators) > 1:
+            text = "this site has several etcd members; back it up as in docs/operations.md#backup-and-restore"
+            raise CliError(Exit.REFUSED, text)
+        with host_setup.exclusive(env):
+            require_finished(env.etc)
+            server, access = host_setup.require_server(env), root_access(env)
+            data = pack(asyncio.run(collect(env.etc, server, access, host_setup.today(env), _warn)))
+            try:
+                unpack(data)
+            except BadBackup as error:
+                text = f"{file} was not written, because the backup could not be restored: {error}"
+                raise CliError(Exit.CHECK_FAILED, text) from error
+            if file != STANDARD_STREAM:
+                atomic_file.write(Path(file), data)
+                print(f"{file}: backup of {server.name}, {len(data) // 1000 + 1} kB; it holds the CA's key")
+                return
+        sys.stdout.buffer.write(data)  # outside the lock: the reader may be slow
+        sys.stdout.buffer.flush()
+
+
+def _warn(text: str) -> None:
+    print(f"warning: {text}", file=sys.stderr)
+
+
+def _check_destination(env: Environment, file: str) -> None:
+    path, wrong = Path(file), ""
+    if file == STANDARD_STREAM:
+        wrong = "standard output is a terminal; redirect it" if sys.stdout.isatty() else ""
+    elif path.is_symlink() or (path.exists() and not path.is_file()):
+        wrong = "must be a plain file or a new one, because it is replaced; - is standard output"
+    elif not path.absolute().parent.is_dir():
+        wrong = "its directory does not exist"
+    elif path.resolve().is_relative_to(env.etc.resolve()):
+        wrong = f"must be outside {env.etc}, which is what is saved"
+    if wrong:
+        raise CliError(Exit.BAD_INPUT, f"FILE {file!r}: {wrong}")

@@ -1,0 +1,1 @@
+"""Backs up a server, and restores it on another host."""

@@ -1,0 +1,243 @@
+"""The backup file: a gzipped tar archive with a header, the content of etcd, and the configuration directory.
+
+etcd is saved as keys and users instead of as a snapshot, so any etcd version can load it under any address.
+"""
+
+import gzip
+import io
+import re
+import tarfile
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import PurePosixPath
+from typing import Annotated, TypeVar
+
+import msgspec
+
+from fsm.wording import shown
+from orchestrator.config.files import parse
+from orchestrator.config.problems import ConfigError
+from orchestrator.site.description import Site
+from orchestrator.site.install import RECORD, Record
+from orchestrator.site.join.access import KEYS, principal_for
+from orchestrator.site.join.registry import FILE as REGISTRY
+from orchestrator.site.join.registry import Records
+from orchestrator.site.server import RECORDS, SITE_FILE
+from orchestrator.store.certificates import CA, Authority
+from orchestrator.store.generation import Meta, read_meta
+from orchestrator.store.records import RecordError, UnsupportedFormat, decode, require_supported
+from orchestrator.version import RELEASE
+
+T = TypeVar("T")
+
+FORMAT = 1
+"""The version of the archive's layout. Raise it if an earlier release would restore a new backup incorrectly."""
+HEADER, ETCD, FILES = "bgplb-backup.json", "etcd.json", "etc"
+"""The archive's top-level members."""
+MAX_BYTES = 256 << 20
+"""The largest archive, uncompressed. A thousand pools with full histories take about half."""
+MAX_VALUE_BYTES = 1 << 20
+"""The largest etcd value, and the size at which a restore starts another transaction. etcd allows 1.5 MiB."""
+_MAX_NAME_BYTES, _MAX_PATH_BYTES = 250, 1024
+_GZIP = b"\x1f\x8b"
+
+
+class BadBackup(Exception):
+    """A file cannot be restored. The message says why, and contains no file content."""
+
+
+class Header(msgspec.Struct, frozen=True):
+    """When a backup was made, and by which version of bgplb."""
+
+    format: Annotated[int, msgspec.Meta(ge=1)]
+    version: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,9}(\.[0-9]{1,9})*[.+a-z0-9]{0,64}\Z")]
+    created: Annotated[datetime, msgspec.Meta(tz=True)]
+
+
+class _Format(msgspec.Struct):
+    format: int
+
+
+class EtcdContent(msgspec.Struct, frozen=True):
+    """The durable keys with their values, and each user's role."""
+
+    keys: dict[str, bytes]
+    users: dict[str, str]
+
+    def meta(self) -> Meta | None:
+        """Return the store's identity, or None if no leader had initialised it. Raises RecordError."""
+        return read_meta(self.keys[KEYS.meta], KEYS.meta) if KEYS.meta in self.keys else None
+
+    def epoch(self) -> int:
+        """Return the last allocated epoch. Raises RecordError."""
+        return decode(self.keys.get(KEYS.epoch_counter, b"0"), int, KEYS.epoch_counter)
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Entry:
+    """A file, or a directory if `data` is None. Owners are names, because IDs differ between hosts."""
+
+    data: bytes | None
+    mode: int
+    user: str = "root"
+    group: str = "root"
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Backup:
+    """A server's state. `files` is keyed by path within the configuration directory."""
+
+    header: Header
+    etcd: EtcdContent
+    files: Mapping[str, Entry]
+
+    def read(self, path: str) -> bytes:
+        """Return a file's content. Raises BadBackup if it is missing."""
+        if (entry := self.files.get(path)) is None or entry.data is None:
+            raise BadBackup(f"incomplete: it lacks {FILES}/{path}")
+        return entry.data
+
+    def site(self) -> Site:
+        """Return the site file's content. Raises BadBackup and ConfigError."""
+        return parse(self.read(SITE_FILE), Site, f"{FILES}/{SITE_FILE}")
+
+
+def pack(backup: Backup) -> bytes:
+    """Return the content of the backup file."""
+    members = {
+        HEADER: Entry(msgspec.json.encode(backup.header), 0o600),
+        ETCD: Entry(msgspec.json.encode(backup.etcd), 0o600),
+        **{f"{FILES}/{path}": entry for path, entry in sorted(backup.files.items())},
+    }
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=6) as archive:
+        for name, entry in members.items():
+            member = tarfile.TarInfo(name)
+            member.type, member.size = (tarfile.DIRTYPE, 0) if entry.data is None else (member.type, len(entry.data))
+            member.mode, member.uname, member.gname = entry.mode, entry.user, entry.group
+            member.mtime = int(backup.header.created.timestamp())
+            archive.addfile(member, io.BytesIO(entry.data or b""))
+    return buffer.getvalue()
+
+
+def unpack(data: bytes) -> Backup:
+    """Parse a backup file, and check all that can be checked without a host. Raises BadBackup."""
+    try:
+        with tarfile.open(fileobj=io.BytesIO(_decompress(data)), mode="r:") as archive:
+            header = _header(archive)
+            members = _members(archive)
+    except (tarfile.TarError, ValueError, RecursionError):
+        raise BadBackup("not a bgplb backup: it is no valid tar archive") from None
+    etcd = _decode(ETCD, members[ETCD].data if ETCD in members else None, EtcdContent)
+    files = {name.removeprefix(f"{FILES}/"): each for name, each in members.items() if name.startswith(f"{FILES}/")}
+    backup = Backup(header, etcd, files)
+    _check_etcd(etcd)
+    _check_files(backup)
+    return backup
+
+
+def _decompress(data: bytes) -> bytes:
+    """Decompress to the end, where gzip has the checksum and the length of the whole archive."""
+    if not data.startswith(_GZIP):
+        raise BadBackup("not a bgplb backup: it is " + ("no gzip file" if data else "empty"))
+    try:
+        plain = gzip.GzipFile(fileobj=io.BytesIO(data)).read(MAX_BYTES + 1)
+    except EOFError:
+        raise BadBackup("truncated: its end is missing") from None
+    except (OSError, zlib.error):
+        raise BadBackup("damaged: its compressed data or checksum is wrong") from None
+    if len(plain) > MAX_BYTES:
+        raise BadBackup(f"too large: at most {MAX_BYTES >> 20} MiB are allowed, uncompressed")
+    return plain
+
+
+def _header(archive: tarfile.TarFile) -> Header:
+    """Read the header before all else, because a newer format may have any other members."""
+    member = next((each for each in archive if PurePosixPath(each.name) == PurePosixPath(HEADER)), None)
+    if member is None:
+        raise BadBackup(f"not a bgplb backup: it lacks {HEADER}")
+    data = _entry(archive, member).data
+    if (found := _decode(HEADER, data, _Format).format) > FORMAT:
+        raise BadBackup(f"it has format {found}, and this version reads formats up to {FORMAT}; update bgplb")
+    header = _decode(HEADER, data, Header)
+    if _release(header.version) > _release(RELEASE):
+        raise BadBackup(f"bgplb {header.version} made it, and this is {RELEASE}; update bgplb")
+    return header
+
+
+def _release(version: str) -> list[int]:
+    return [int(part) for part in re.split(r"[^0-9.]", version)[0].split(".") if part]
+
+
+def _members(archive: tarfile.TarFile) -> dict[str, Entry]:
+    """Return the members by normalised name. Each must stay within the archive, below one of its directories."""
+    found: dict[str, Entry] = {}
+    for member in archive:
+        path, wrong = PurePosixPath(member.name), f"damaged: member {shown(member.name, 80)}:"
+        if str(path) in (".", FILES) and member.isdir():
+            continue
+        lengths = [len(part.encode(errors="surrogateescape")) for part in path.parts]
+        inside = len(path.parts) > 1 and path.parts[0] == FILES and ".." not in path.parts and "\0" not in member.name
+        if str(path) not in (HEADER, ETCD) and not inside:
+            raise BadBackup(f"{wrong} must be {HEADER}, {ETCD} or a path below {FILES}/")
+        if max(lengths) > _MAX_NAME_BYTES or sum(lengths) > _MAX_PATH_BYTES:
+            raise BadBackup(f"{wrong} its name is too long")
+        if str(path) in found:
+            raise BadBackup(f"{wrong} occurs twice")
+        if len(path.parts) > 2 and found.get(str(path.parent), Entry(b"", 0)).data is not None:
+            raise BadBackup(f"{wrong} must follow its directory")
+        found[str(path)] = _entry(archive, member)
+    return found
+
+
+def _entry(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Entry:
+    if not (member.isdir() or member.isreg()) or member.issparse():
+        raise BadBackup(f"damaged: member {shown(member.name, 80)}: must be a plain file or a directory")
+    stream = archive.extractfile(member)
+    return Entry(stream.read() if stream else None, member.mode & 0o777, member.uname, member.gname)
+
+
+def _decode(name: str, data: bytes | None, type_: type[T]) -> T:
+    if data is None:
+        raise BadBackup(f"incomplete: it lacks {name}")
+    try:
+        return msgspec.json.decode(data, type=type_)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise BadBackup(f"damaged: {name}: {shown(str(error))}") from None
+
+
+def _check_etcd(etcd: EtcdContent) -> None:
+    written_by_leader = KEYS.specs_prefix, KEYS.machines_prefix, KEYS.desired_all_prefix
+    try:
+        etcd.meta()
+        etcd.epoch()
+        for key, value in etcd.keys.items():
+            if not key.startswith(KEYS.prefix) or len(key) + len(value) > MAX_VALUE_BYTES:
+                raise ValueError(f"key {key}: must be below {KEYS.prefix}, with at most {MAX_VALUE_BYTES} bytes")
+            if key.startswith(written_by_leader):
+                require_supported(value, key)
+        for user, role in etcd.users.items():
+            principal_for(user, role)
+    except UnsupportedFormat as error:
+        raise BadBackup(f"a newer version made it: {shown(str(error))}") from None
+    except (RecordError, ValueError) as error:
+        raise BadBackup(f"damaged: {ETCD}: {shown(str(error))}") from None
+
+
+def _check_files(backup: Backup) -> None:
+    try:
+        site = backup.site()
+    except ConfigError as error:
+        raise BadBackup(f"its site file is not valid: {error.problems[0]}") from None
+    if site.join is None or len(site.orchestrators) > 1:
+        raise BadBackup("not the backup of a single server that 'bgplb init' has set up")
+    stem = PurePosixPath(SITE_FILE).with_name("pki") / CA
+    try:
+        Authority(CA, backup.header.created, 0, (backup.read(f"{stem}.pem"), backup.read(f"{stem}.key")))
+    except (ValueError, TypeError, OverflowError):
+        raise BadBackup(f"damaged: {FILES}/{stem}.pem and {CA}.key must be a certificate and its key") from None
+    _decode(f"{FILES}/{RECORD}", backup.read(RECORD), Record)
+    if (registry := f"{RECORDS}/{REGISTRY}") in backup.files:
+        _decode(f"{FILES}/{registry}", backup.read(registry), Records)

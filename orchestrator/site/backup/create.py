@@ -1,0 +1,121 @@
+"""Collects a running server's state for a backup."""
+
+import errno
+import grp
+import os
+import pwd
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+
+from dataplane.host.atomic_file import NO_LINK
+from fsm.wording import shown
+from orchestrator.intent.folder import read_now
+from orchestrator.site import firewall
+from orchestrator.site.backup.archive import FORMAT, MAX_BYTES, Backup, Entry, EtcdContent, Header
+from orchestrator.site.backup.restore import PROGRESS
+from orchestrator.site.join.access import KEYS, Access
+from orchestrator.site.join.registry import Registry
+from orchestrator.site.server import RECORDS, Server
+from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.port import KeyValue, Refused
+from orchestrator.version import build_version
+
+HOST_FILES = (firewall.ADDED, PROGRESS)
+"""These describe what was done to this host, and would be wrong on another."""
+MAX_DEPTH = 16
+
+Warn = Callable[[str], None]
+
+
+async def collect(etc: Path, server: Server, access: Access, now: datetime, warn: Warn) -> Backup:
+    """Read the server's files and etcd. The caller must keep other setup commands out. Raises OSError, StoreError.
+
+    etcd is read at one revision, and no gateway can join or be removed meanwhile. Manifests are replaced atomically,
+    and are read last: the leader applies a manifest that is newer than etcd.
+    """
+    with Registry(etc / RECORDS).locked() as records:
+        etcd = EtcdContent(durable_keys(await _list(access)), await access.roles_by_user())
+        files = _read_files(etc, warn)
+    if KEYS.meta not in etcd.keys and not (server.kubernetes and records.cluster is None):
+        raise Refused("etcd is empty, so there is nothing to back up; 'bgplb status' says why")
+    if not server.kubernetes and (problems := read_now(server.manifests).problems):
+        warn(f"a restore will stop until you correct this manifest: {problems[0]}")
+    return Backup(Header(FORMAT, build_version(), now.replace(microsecond=0)), etcd, files)
+
+
+async def _list(access: Access) -> Iterable[KeyValue]:
+    store = EtcdStore(access.endpoints, access.clock, access.tls)
+    try:
+        return (await store.list(KEYS.prefix)).items
+    finally:
+        await store.close()
+
+
+def durable_keys(items: Iterable[KeyValue]) -> dict[str, bytes]:
+    """Return the keys that outlive the daemons. Agents write their registrations and reports again."""
+    transient = KEYS.agents_prefix, KEYS.heartbeats_prefix, KEYS.observed_all_prefix
+    return {kv.key: kv.value for kv in items if not (kv.lease or kv.key.startswith(transient)) and kv.key.isprintable()}
+
+
+def _read_files(etc: Path, warn: Warn) -> dict[str, Entry]:
+    files, size = {}, 0
+    root = os.open(etc, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        for path, entry in _walk(root, etc, (), warn):
+            files[path], size = entry, size + len(entry.data or b"")
+            if size > MAX_BYTES:
+                raise OSError(errno.EFBIG, f"a backup holds at most {MAX_BYTES >> 20} MiB", str(etc / path))
+    finally:
+        os.close(root)
+    return files
+
+
+def _walk(folder: int, etc: Path, parents: tuple[str, ...], warn: Warn) -> Iterator[tuple[str, Entry]]:
+    """Yield all below the open directory `folder`, each directory before its content."""
+    if len(parents) > MAX_DEPTH:
+        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(etc.joinpath(*parents)))
+    for name in sorted(os.listdir(folder)):
+        path = "/".join((*parents, name))
+        if path in HOST_FILES or (name.startswith(".") and name.endswith(".new")):  # an atomic write in progress
+            continue
+        if (descriptor := _open(folder, name)) is None:
+            warn(f"{shown(str(etc / path))} is skipped: it is no file or directory, or root's link to one")
+            continue
+        try:
+            status = os.fstat(descriptor)
+            access = stat.S_IMODE(status.st_mode) & 0o777, *_owner(status)
+            if stat.S_ISDIR(status.st_mode):
+                yield path, Entry(None, *access)
+                yield from _walk(descriptor, etc, (*parents, name), warn)
+            else:
+                with open(descriptor, "rb", closefd=False) as file:
+                    yield path, Entry(file.read(min(status.st_size, MAX_BYTES) + 1), *access)
+        finally:
+            os.close(descriptor)
+
+
+def _open(folder: int, name: str) -> int | None:
+    """Open a file or directory, or return None.
+
+    A link is saved as its target, which a new host lacks. Only root's links are followed, because the join endpoint's
+    user can create links too.
+    """
+    with suppress(FileNotFoundError):
+        own = os.stat(name, dir_fd=folder, follow_symlinks=False)
+        follow = stat.S_ISLNK(own.st_mode) and own.st_uid == os.geteuid()
+        mode = os.stat(name, dir_fd=folder, follow_symlinks=follow).st_mode
+        if stat.S_ISREG(mode) or stat.S_ISDIR(mode):
+            return os.open(name, os.O_RDONLY | (NO_LINK & ~os.O_NOFOLLOW if follow else NO_LINK), dir_fd=folder)
+    return None
+
+
+def _owner(status: os.stat_result) -> tuple[str, str]:
+    user = group = "root"
+    with suppress(KeyError):
+        user = pwd.getpwuid(status.st_uid).pw_name
+    with suppress(KeyError):
+        group = grp.getgrgid(status.st_gid).gr_name
+    return user, group

@@ -1,0 +1,142 @@
+"""Puts a backup's files and etcd content on a new server. Every step can be repeated after an interruption.
+
+The daemons' state directories are not restored. The edge starts with a new WireGuard key, which reaches the gateways
+through etcd and shuts the old server out of the tunnels.
+"""
+
+import grp
+import os
+import pwd
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from dataplane.host import atomic_file
+from orchestrator.site.backup.archive import MAX_VALUE_BYTES, Backup, Entry
+from orchestrator.site.install import Foreign
+from orchestrator.site.join.access import KEYS, Access
+from orchestrator.site.join.registry import Registry
+from orchestrator.site.server import RECORDS
+from orchestrator.store.admission import MOST_AHEAD
+from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.generation import FORMAT, Meta, read_meta
+from orchestrator.store.port import MAX_TXN_OPS, CreatedAt, Put
+from orchestrator.store.records import encode
+
+PROGRESS = "site/restore.json"
+"""Within the configuration directory. `bgplb reset` deletes it with the site."""
+EPOCHS_SKIPPED, EPOCHS_SKIPPED_PER_S = 10_000, 4
+"""The epochs that the lost server may have allocated after the backup: a reserve, and a rate for the backup's age.
+
+A move takes about three. The rate is bounded because BGP carries an epoch in a 32-bit metric.
+"""
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """The SHA-256 of the backup file that this host is restored from, and the step that is next."""
+
+    digest: str
+    step: Literal["files", "services", "done"] = "files"
+
+    @classmethod
+    def read(cls, etc: Path) -> "Progress | None":
+        """Return the progress of the last restore, or None. Raises OSError."""
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            return msgspec.json.decode(atomic_file.read(etc / PROGRESS), type=cls)
+        return None
+
+    def save(self, etc: Path) -> None:
+        """Write it durably. Raises OSError."""
+        (etc / PROGRESS).parent.mkdir(exist_ok=True)
+        atomic_file.write(etc / PROGRESS, msgspec.json.encode(self))
+
+
+def require_finished(etc: Path) -> None:
+    """Raise Foreign if a restore was interrupted, because etcd may lack the site's data."""
+    if (progress := Progress.read(etc)) is not None and progress.step != "done":
+        raise Foreign("a restore was interrupted on this host; repeat 'bgplb restore' to complete it")
+
+
+def write_files(etc: Path, backup: Backup) -> None:
+    """Write the backup's files, and revoke its tokens, which may have been revoked or used up since. Raises OSError."""
+    for name, entry in backup.files.items():
+        path = etc / name
+        if entry.data is None:
+            path.mkdir(mode=0o700, exist_ok=True)
+            os.chown(path, *_ids(entry))
+            path.chmod(entry.mode)
+        elif name != PROGRESS:
+            atomic_file.write(path, entry.data, mode=entry.mode, owner=_ids(entry))
+    (etc / RECORDS).mkdir(mode=0o700, exist_ok=True)
+    with (registry := Registry(etc / RECORDS)).locked() as records:
+        for token in records.tokens.values():
+            token.revoked = True
+        registry.save(records)
+
+
+def _ids(entry: Entry) -> tuple[int, int]:
+    """Return the owner's UID and GID on this host. What belongs to an unknown user or group becomes root's."""
+    uid = gid = 0
+    with suppress(KeyError, ValueError):
+        uid = pwd.getpwnam(entry.user).pw_uid
+    with suppress(KeyError, ValueError):
+        gid = grp.getgrnam(entry.group).gr_gid
+    return uid, gid
+
+
+async def load_etcd(backup: Backup, access: Access, generation: str, now: datetime) -> None:
+    """Fill a new etcd, before any orchestrator runs. Raises Foreign, RecordError and StoreError.
+
+    The store's identity is written last. Until then the gateways reject the store, and a repeat loads it again.
+    """
+    store = EtcdStore(access.endpoints, access.clock, access.tls)
+    try:
+        if (found := await store.get(KEYS.meta)) is None:
+            counter = Put(KEYS.epoch_counter, encode(next_counter(backup, now)))
+            identity = Put(KEYS.meta, encode(next_meta(backup, generation, now)))
+            rest = {key: value for key, value in backup.etcd.keys.items() if key not in (counter.key, identity.key)}
+            for puts in (*_batches(rest), [counter, identity]):
+                if not (await store.txn([CreatedAt(KEYS.meta, 0)], puts)).succeeded:
+                    raise Foreign("an orchestrator has initialised etcd during the restore; repeat it with --force")
+        elif not read_meta(found.value, found.key).restored_ms:
+            raise Foreign("etcd holds data that is not from this backup; to replace it, repeat this with --force")
+    finally:
+        await store.close()
+    await access.add_users(backup.etcd.users)
+
+
+def next_counter(backup: Backup, now: datetime) -> int:
+    """Return an epoch counter above all that the lost server, or an earlier restore of this backup, has allocated.
+
+    Nobody can be asked: the edge's record of them was lost with the server.
+    """
+    age_s = max(0, int((now - backup.header.created).total_seconds()))
+    return backup.etcd.epoch() + EPOCHS_SKIPPED + min(age_s * EPOCHS_SKIPPED_PER_S, MOST_AHEAD)
+
+
+def next_meta(backup: Backup, generation: str, now: datetime) -> Meta:
+    """Return the restored store's identity, which daemons prefer to that of any earlier server of the site."""
+    old = backup.etcd.meta()
+    return Meta(
+        generation,
+        f"{now:%Y-%m-%dT%H:%M:%SZ}",
+        (old.generation, *old.accepts) if old else (),
+        format=old.format if old else FORMAT,
+        restored_ms=max(int(now.timestamp() * 1000), old.restored_ms + 1 if old else 1),
+    )
+
+
+def _batches(keys: Mapping[str, bytes]) -> Iterator[list[Put]]:
+    batch, size = list[Put](), 0
+    for key, value in keys.items():
+        if len(batch) == MAX_TXN_OPS or size + len(key) + len(value) > MAX_VALUE_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append(Put(key, value))
+        size += len(key) + len(value)
+    if batch:
+        yield batch

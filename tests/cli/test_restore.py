@@ -1,0 +1,153 @@
+"""`bgplb restore` refuses a bad backup before it changes anything, and daemons follow only the latest restore."""
+
+import gzip
+import io
+import json
+import tarfile
+from datetime import timedelta
+
+import pytest
+from typer.testing import CliRunner
+
+from orchestrator.cli.environment import Environment, Exit
+from orchestrator.cli.main import app
+from orchestrator.site.backup import archive
+from orchestrator.site.backup.archive import ETCD, HEADER, pack, unpack
+from orchestrator.site.backup.restore import next_counter, next_meta
+from orchestrator.store.generation import Memory, Meta, compare
+from orchestrator.store.keys import Keys
+from orchestrator.store.records import encode
+from orchestrator.store.recovery import Standing
+from tests.compat.backup_samples import CURRENT
+
+KEYS = Keys()
+GOOD = CURRENT.read_bytes()
+BACKUP = unpack(GOOD)
+
+
+def repacked(changes=(), extra=None):
+    """The sample with members changed by a function of their content, or dropped for None; and one more member."""
+    buffer, changes = io.BytesIO(), dict(changes)
+    with tarfile.open(CURRENT) as source, tarfile.open(fileobj=buffer, mode="w:gz") as target:
+        for member in source:
+            data = source.extractfile(member).read() if member.isreg() else b""
+            if member.name in changes and changes[member.name] is None:
+                continue
+            data = changes.get(member.name, bytes)(data)
+            member.size = len(data)
+            target.addfile(member, io.BytesIO(data))
+        if extra:
+            member = tarfile.TarInfo(extra[0])
+            member.type, member.linkname = extra[1], "ca.pem"
+            target.addfile(member)
+    return buffer.getvalue()
+
+
+def with_fields(name, **fields):
+    return repacked({name: lambda data: json.dumps(json.loads(data) | fields).encode()})
+
+
+def with_key(key, value):
+    etcd = archive.EtcdContent(BACKUP.etcd.keys | {key: value}, BACKUP.etcd.users)
+    return pack(archive.Backup(BACKUP.header, etcd, BACKUP.files))
+
+
+def flipped(offset):
+    data = bytearray(GOOD)
+    data[offset] ^= 1
+    return bytes(data)
+
+
+BAD = {
+    "empty": (b"", "it is empty"),
+    "text": (b"kind: EIPPool\n", "no gzip file"),
+    "no tar": (gzip.compress(b"text" * 500), "no valid tar archive"),
+    "half": (GOOD[: len(GOOD) // 2], "truncated"),
+    "last byte missing": (GOOD[:-1], "truncated"),
+    "flipped bit": (flipped(len(GOOD) // 2), "damaged"),
+    "wrong checksum": (flipped(-6), "damaged"),
+    "foreign archive": (repacked({HEADER: None}), "not a bgplb backup"),
+    "newer format": (with_fields(HEADER, format=archive.FORMAT + 1, created=[]), "update bgplb"),
+    "newer release": (with_fields(HEADER, version="10.0.0"), "update bgplb"),
+    "newer store": (with_key(KEYS.meta, encode(Meta("g", format=99))), "update bgplb"),
+    "newer record": (with_key(KEYS.machine("pool", "web"), b'{"schema": 99}'), "update bgplb"),
+    "bad counter": (with_key(KEYS.epoch_counter, b"seven"), "counter/epoch"),
+    "foreign key": (with_key("/other", b""), "must be below /bgplb/v1/"),
+    "foreign role": (with_fields(ETCD, users={"bgplb-node-gw-a": "root"}), "a role of bgplb"),
+    "no etcd": (repacked({ETCD: None}), "it lacks etcd.json"),
+    "no CA key": (repacked({"etc/site/pki/ca.key": None}), "it lacks etc/site/pki/ca.key"),
+    "another CA key": (repacked({"etc/site/pki/ca.key": lambda _: BACKUP.read("site/pki/root.key")}), "and its key"),
+    "unknown setting": (repacked({"etc/site/site.yaml": lambda data: data + b"colour: red\n"}), "colour"),
+    "bad registry": (repacked({"etc/join/registry.json": lambda _: b"["}), "registry.json"),
+    "absolute path": (repacked(extra=("/etc/x", tarfile.REGTYPE)), "a path below etc/"),
+    "parent path": (repacked(extra=("etc/../x", tarfile.REGTYPE)), "a path below etc/"),
+    "long name": (repacked(extra=("etc/" + "x" * 255, tarfile.REGTYPE)), "too long"),
+    "below a file": (repacked(extra=("etc/ca.pem/x", tarfile.REGTYPE)), "must follow its directory"),
+    "duplicate": (repacked(extra=("etc/./ca.pem", tarfile.REGTYPE)), "occurs twice"),
+    "symbolic link": (repacked(extra=("etc/x", tarfile.SYMTYPE)), "a plain file or a directory"),
+    "hard link": (repacked(extra=("etc/x", tarfile.LNKTYPE)), "a plain file or a directory"),
+    "device": (repacked(extra=("etc/x", tarfile.CHRTYPE)), "a plain file or a directory"),
+}
+
+
+@pytest.fixture
+def restore(tmp_path, monkeypatch):
+    monkeypatch.setattr("orchestrator.site.preflight.check_programs", lambda: pytest.fail("it would change this host"))
+    monkeypatch.setattr("orchestrator.site.local_network.addresses", lambda: {"203.0.113.10"})
+
+    def run(data, *options):
+        (file := tmp_path / "backup").write_bytes(data)
+        env = Environment(etc=tmp_path / "etc", is_root=lambda: True)
+        return CliRunner().invoke(app, ["restore", str(file), *options], obj=env, catch_exceptions=False)
+
+    return run
+
+
+@pytest.mark.parametrize("case", BAD)
+def test_a_bad_backup_gets_one_error_and_changes_nothing(case, restore, tmp_path):
+    data, reason = BAD[case]
+    result = restore(data, "--force")
+    (line,) = result.output.splitlines()
+    assert result.exit_code == Exit.BAD_INPUT
+    assert reason in line
+    assert line.endswith("nothing was changed")
+    assert not (tmp_path / "etc").exists()
+
+
+def test_decompression_is_bounded(restore, monkeypatch):
+    monkeypatch.setattr(archive, "MAX_BYTES", 1 << 20)
+    assert "too large" in restore(gzip.compress(bytes(2 << 20))).output
+
+
+def test_a_configured_host_needs_force(restore, tmp_path):
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/joined.json").write_text('{"machine": "other"}')
+    result = restore(GOOD)
+    assert (result.exit_code, "--force" in result.output) == (Exit.REFUSED, True)
+    assert [path.name for path in (tmp_path / "etc").iterdir()] == ["joined.json"]
+
+
+def test_a_backup_that_was_packed_again_with_tar_is_the_same():
+    assert unpack(repacked(extra=("./etc", tarfile.DIRTYPE))) == BACKUP
+
+
+def test_each_restore_skips_more_epochs_than_the_one_before():
+    created, epoch = BACKUP.header.created, BACKUP.etcd.epoch()
+    early, first, second, late = (next_counter(BACKUP, created + timedelta(hours=each)) for each in (-5, 0, 1, 10**6))
+    assert epoch + 1000 < early == first < second - 1000
+    assert late < 2**31, "BGP carries the epoch in 32 bits"
+
+
+def test_a_daemon_follows_the_latest_restore_and_rejects_earlier_servers():
+    original, created = BACKUP.etcd.meta(), BACKUP.header.created
+    first, second = (next_meta(BACKUP, f"restore-{n}", created + timedelta(hours=n)) for n in (1, 2))
+    assert original.generation in first.accepts, "for daemons that do not know the time of a restore"
+    memory = Memory(1, original.generation, 9000)
+    for meta in (first, second):
+        memory = compare(memory, meta, 2, 10)
+        assert memory.generation == meta.generation
+    for meta in (original, first):
+        assert "expected generation restore-2" in compare(memory, meta, 2, 10**6)
+    assert "went back" in compare(memory, second, 2, 5)
+    accepted = Standing(second, 1, 0, 0, (), frozenset()).next_meta("accepted", "")
+    assert "expected generation accepted" in compare(compare(memory, accepted, 2, 5), first, 2, 10)

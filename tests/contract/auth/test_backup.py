@@ -1,0 +1,181 @@
+"""A backup is loaded into a real etcd of each version, and `bgplb backup` reads it out again."""
+
+import asyncio
+import os
+import stat
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+
+from orchestrator.cli.environment import Environment, Exit
+from orchestrator.cli.init import root_access
+from orchestrator.cli.site import generate
+from orchestrator.site.backup.archive import EtcdContent, unpack
+from orchestrator.site.backup.restore import Progress, load_etcd, write_files
+from orchestrator.site.description import Decider
+from orchestrator.site.etcd.growth import update_peer_url
+from orchestrator.site.generate import read
+from orchestrator.site.install import Foreign
+from orchestrator.site.join.access import KEYS
+from orchestrator.site.join.registry import Registry
+from orchestrator.site.server import SITE_FILE, read_server
+from orchestrator.store.certificates import Folder
+from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd_cluster import open_cluster
+from orchestrator.store.etcd_login import Login
+from orchestrator.store.generation import Meta
+from orchestrator.store.port import Unavailable
+from orchestrator.store.records import encode
+from tests.compat.backup_samples import ADDRESS, CURRENT
+from tests.contract.auth.server import cluster_server
+from tests.contract.auth.test_join import HOST, invoke
+from tests.contract.store.cluster import EtcdCluster, need_etcd
+from tests.pinned import pinned
+
+pytestmark = pytest.mark.root
+SAMPLE = unpack(CURRENT.read_bytes())
+NOW = datetime.now(UTC)
+
+
+@pytest.fixture
+def etc(request, tmp_path, monkeypatch):
+    """The sample's files, moved to loopback, and an empty etcd with access control."""
+    need_etcd()
+    program = pinned("etcd") if getattr(request, "param", "") == "newer" else "etcd"
+    (etc := tmp_path / "etc").mkdir()
+    write_files(etc, SAMPLE)
+    pki, file = Folder(etc / "site/pki"), etc / SITE_FILE
+    file.write_text(file.read_text().replace(ADDRESS, HOST))
+    for name, addresses in (("etcd-server", [HOST]), ("root", [])):
+        pki.issue(pki.authority(NOW, 1), name, addresses)
+    flags = f"--cert-file={pki.path}/etcd-server.pem --key-file={pki.path}/etcd-server.key --client-cert-auth=true"
+    etcd = EtcdCluster(1, (*flags.split(), f"--trusted-ca-file={etc}/ca.pem"), scheme="https", command=(str(program),))
+    monkeypatch.setattr("orchestrator.site.etcd.settings.CLIENT_PORT", int(etcd.endpoints[0].rpartition(":")[2]))
+    generate(read(file), file)
+    try:
+        etcd.start_all()
+        assert invoke(etc, f"etcd bootstrap-auth --edge server --enable --config {etc}/site/etcd-root.yaml")[0] == 0
+        yield etc
+    finally:
+        etcd.close()
+
+
+def load(etc, backup=SAMPLE, generation="restored"):
+    asyncio.run(load_etcd(backup, root_access(Environment(etc=etc)), generation, NOW))
+
+
+def put(etc, key, value, leased=False):
+    async def write():
+        store = EtcdStore(access.endpoints, access.clock, access.tls)
+        await store.put(key, value, (await store.grant(60)).lease_id if leased else 0)
+        await store.close()
+
+    access = root_access(Environment(etc=etc))
+    asyncio.run(write())
+
+
+def back_up(etc):
+    code, output = invoke(etc, f"backup {etc.parent}/backup")
+    assert code == 0, output
+    return unpack((etc.parent / "backup").read_bytes()), output
+
+
+@pytest.mark.parametrize("etc", ["packaged", pytest.param("newer", marks=pytest.mark.system)], indirect=True)
+def test_what_is_restored_is_backed_up_again(etc):
+    many = {KEYS.history("pool", "old", seq): b"x" * (20_000 if seq < 100 else 10) for seq in range(400)}
+    load(etc, replace(SAMPLE, etcd=EtcdContent(SAMPLE.etcd.keys | many, SAMPLE.etcd.users)))
+    put(etc, KEYS.leader, b"{}", leased=True)
+    (etc / "more").mkdir()
+    (etc / "more/secret").write_text("a URL")
+    (etc / "more/secret").chmod(0o640)
+    (etc / "firewall.json").write_text("[]")
+    again, _ = back_up(etc)
+    assert stat.S_IMODE((etc.parent / "backup").stat().st_mode) == 0o600
+    renewed = {key: again.etcd.keys[key] for key in (KEYS.meta, KEYS.epoch_counter)}
+    assert again.etcd.keys == SAMPLE.etcd.keys | many | renewed
+    assert again.etcd.epoch() > SAMPLE.etcd.epoch()
+    assert SAMPLE.etcd.meta().generation in again.etcd.meta().accepts
+    assert again.etcd.users == SAMPLE.etcd.users
+    assert again.files.keys() - SAMPLE.files.keys() == {"more", "more/secret"}
+    assert (again.read("more/secret"), again.files["more/secret"].mode) == (b"a URL", 0o640)
+    records = Registry(etc / "join").read()
+    assert {token.revoked for token in records.tokens.values()} == {True}
+    assert len(records.gateways) == 2
+    assert records.etcd_users().items() <= again.etcd.users.items()
+
+
+def test_an_interrupted_load_is_completed_and_a_complete_one_is_kept(etc, monkeypatch):
+    txn = EtcdStore.txn
+
+    async def fail_at_the_end(store, guards, ops):
+        if any(op.key == KEYS.meta for op in ops):
+            raise Unavailable("interrupted")
+        return await txn(store, guards, ops)
+
+    with monkeypatch.context() as patch, pytest.raises(Unavailable):
+        patch.setattr(EtcdStore, "txn", fail_at_the_end)
+        load(etc)
+    load(etc, generation="first")
+    put(etc, KEYS.epoch_counter, b"999999999999")
+    load(etc, generation="second")
+    again, _ = back_up(etc)
+    assert (again.etcd.meta().generation, again.etcd.epoch()) == ("first", 999999999999)
+    assert again.etcd.keys.keys() == SAMPLE.etcd.keys.keys()
+
+
+def test_a_store_in_use_is_not_overwritten(etc):
+    put(etc, KEYS.meta, encode(Meta("other")))
+    with pytest.raises(Foreign, match="--force"):
+        load(etc)
+    assert list(back_up(etc)[0].etcd.keys) == [KEYS.meta]
+
+
+def test_a_failed_backup_keeps_the_last_good_one(etc):
+    (file := etc.parent / "backup").write_text("good")
+    assert "etcd is empty" in invoke(etc, f"backup {file}")[1]
+    load(etc)
+    Progress("digest", "services").save(etc)
+    assert "a restore was interrupted" in invoke(etc, f"backup {file}")[1]
+    Progress("digest", "done").save(etc)
+    (etc / "site/pki/ca.key").unlink()
+    assert "it lacks etc/site/pki/ca.key" in invoke(etc, f"backup {file}")[1]
+    assert file.read_text() == "good"
+    os.mkfifo(fifo := etc.parent / "fifo")
+    for wrong in (fifo, etc.parent, etc / "backup", etc.parent / "missing/backup"):
+        assert invoke(etc, f"backup {wrong}")[0] == Exit.BAD_INPUT
+
+
+def test_only_roots_links_are_followed(etc):
+    load(etc)
+    (outside := etc.parent / "outside").write_text("text")
+    for name in ("roots", "others"):
+        (etc / name).symlink_to(outside)
+    os.chown(etc / "others", 12345, 12345, follow_symlinks=False)
+    (etc / "manifests/broken.yaml").write_text("kind: [")
+    again, output = back_up(etc)
+    assert again.read("roots") == b"text"
+    assert "others" not in again.files
+    assert "others is skipped" in output
+    assert "broken.yaml" in output
+
+
+def test_a_moved_member_gets_its_new_peer_url(etc):
+    async def peer_urls():
+        login = Login(access.tls)
+        await update_peer_url(Decider(name="server", address=HOST), access.clock, access.endpoints[0], login)
+        async with open_cluster(access.endpoints, access.clock, login) as cluster:
+            return [each.peer_urls for each in await cluster.members()]
+
+    access = root_access(Environment(etc=etc))
+    assert asyncio.run(peer_urls()) == [(f"https://{HOST}:2380",)]
+
+
+def test_a_clusters_server_can_be_backed_up_before_the_cluster_joins(tmp_path):
+    with cluster_server(etc := tmp_path / "etc"):
+        (etc / "joined.json").write_text('{"machine": "server"}')
+        backup, _ = back_up(etc)
+        load(etc, backup)
+        assert back_up(etc)[0].etcd.meta().generation == "restored"
+    assert backup.site() == read_server(etc).site
+    assert backup.site().kubernetes
