@@ -176,3 +176,16 @@ def test_init_on_a_copy_of_the_configuration(site: Site) -> None:
     site.wait(site.served, "an answer from the service")
     site.wait_healthy()
     assert not any(line in site.output for line in keys if len(line) > 40)
+
+
+def test_a_clusters_server(site: Site) -> None:
+    """Without a cluster: it would have only the printed commands to run."""
+    site.enter(SERVER, "bgplb reset --yes")
+    site.enter(SERVER, "bgplb init --kubernetes")
+    ca = site[SERVER].read("/etc/bgplb/ca.pem")
+    site.enter(SERVER, f"bgplb backup {FILE}")
+    output = site.enter(SERVER, f"bgplb restore {FILE} --force --address {NAME} --open-firewall")
+    assert f"--set server={NAME}\n" in output
+    assert site[SERVER].read("/etc/bgplb/ca.pem") == ca
+    assert site[SERVER].property("bgplb-orchestrator", "ActiveState") == "inactive"
+    assert [each["agent"] for each in site.status()["agents"] if each["role"] == "edge"] == ["fresh"]

@@ -11,6 +11,8 @@ import pytest
 from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.init import root_access
 from orchestrator.cli.site import generate
+from orchestrator.daemon.clock import BootClock
+from orchestrator.kube.identity import new_key
 from orchestrator.site.backup.archive import EtcdContent, unpack
 from orchestrator.site.backup.restore import Progress, load_etcd, write_files
 from orchestrator.site.description import Decider
@@ -18,10 +20,14 @@ from orchestrator.site.etcd.growth import update_peer_url
 from orchestrator.site.generate import read
 from orchestrator.site.install import Foreign
 from orchestrator.site.join.access import KEYS
-from orchestrator.site.join.registry import Registry
+from orchestrator.site.join.admission import Admission
+from orchestrator.site.join.protocol import Denied, JoinRequest, Token, make_csr
+from orchestrator.site.join.registry import Cluster, Records, Registry
+from orchestrator.site.join.registry import Login as ClusterLogin
 from orchestrator.site.server import SITE_FILE, read_server
 from orchestrator.store.certificates import Folder
 from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.etcd_cluster import open_cluster
 from orchestrator.store.etcd_login import Login
 from orchestrator.store.generation import Meta
@@ -158,6 +164,41 @@ def test_only_roots_links_are_followed(etc):
     assert "others" not in again.files
     assert "others is skipped" in output
     assert "broken.yaml" in output
+
+
+def test_a_gateway_that_joined_after_the_backup_joins_again_with_a_token(etc):
+    def request(*proof):
+        ca, key = ((etc / f"site/pki/ca.{kind}").read_bytes() for kind in ("pem", "key"))
+        return asyncio.run(Admission(etc, ca, key, BootClock(), lambda: NOW).process(JoinRequest(csr, *proof)))
+
+    load(etc)
+    csr = make_csr("gw-c", new_key())
+    with pytest.raises(Denied, match="bgplb token create"):
+        request("", "")
+    token = Token.parse(invoke(etc, "token create")[1].split()[4])
+    request(token.id, token.secret)
+    assert "bgplb-node-gw-c" in back_up(etc)[0].etcd.users.values()
+
+
+def test_a_clusters_logins_are_restored_with_their_permissions(etc):
+    async def users_after(step):
+        await access.set_cluster_users({})
+        await step()
+        etcd = await EtcdAuth.connect(access.endpoints, access.clock, access.tls)
+        found = await etcd.read()
+        await etcd.close()
+        return {user: [found.roles[role] for role in roles] for user, roles in found.users.items()}
+
+    async def compare():
+        restored = await users_after(lambda: access.add_users(Records(cluster=cluster).etcd_users()))
+        assert restored.keys() >= cluster.users().keys()
+        assert restored == await users_after(lambda: access.set_cluster_users(cluster.users()))
+
+    access = root_access(Environment(etc=etc))
+    logins = {"orch-1": "bgplb-orchestrator-orch-1_0a"}, {"node-1.example.com": "bgplb-node-node-1.example.com_0b"}
+    cluster = Cluster("key", *({name: ClusterLogin("", user) for name, user in each.items()} for each in logins))
+    asyncio.run(compare())
+    assert Records(cluster=cluster, revoked=["key"]).etcd_users() == {}
 
 
 def test_a_moved_member_gets_its_new_peer_url(etc):
