@@ -1,6 +1,6 @@
-"""Maps an EIPPool spec to its state machine.
+"""The types of resource that one gateway owns at a time. They share the transition table of `fsm.pool`.
 
-`Kind` and `KINDS` are kept for compatibility with earlier releases. bgplb itself does not read them.
+To add a type, add an entry to `KINDS`: the leader, the store and `fsm dump` read it from there.
 """
 
 from collections.abc import Callable, Mapping
@@ -26,5 +26,8 @@ KINDS = {"pool": Kind("EIPPool", PoolView, pool_desired)}
 
 
 def machine_of(spec_kind: str, name: str) -> MachineId | None:
-    """Return the ID of the state machine for the EIPPool `name`; None for any other manifest kind."""
-    return MachineId("pool", name) if spec_kind == "EIPPool" else None
+    """Return the ID of the state machine for a spec; None for a kind that has none, such as EdgeGateway."""
+    for type_, kind in KINDS.items():
+        if kind.spec_kind == spec_kind:
+            return MachineId(type_, name)
+    return None

@@ -237,7 +237,8 @@ def _show(found: dict[str, Any], *, wide: bool) -> None:
         columns += ["SINCE", "CAUSE", "CONDITIONS", "EDGES", "EVIDENCE"]
     rows = []
     for machine in found["machines"]:
-        row: list[object] = [machine[key] for key in ("name", "state", "owner", "target", "epoch")]
+        name = machine["name"] if machine["type"] == "pool" else f"{machine['type']} {machine['name']}"
+        row: list[object] = [name, *(machine[key] for key in ("state", "owner", "target", "epoch"))]
         row.append([f"{step['target']}@{step['epoch']}" for step in machine["plan"]])
         if wide:
             row += [machine["since"], machine["cause"]]

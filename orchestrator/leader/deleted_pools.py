@@ -20,8 +20,13 @@ WRITES_PER_BATCH = 100
 
 
 def final_writes(step: Step, wall_ms: int) -> list[Write]:
-    """Return the writes that store the last history entries and the tombstone of the pool that `step` deletes."""
+    """Return the writes that store the last history entries and the tombstone of the pool that `step` deletes.
+
+    Only pools have tombstones. The history of another type is deleted with its record.
+    """
     record = step.record
+    if record.type != "pool":
+        return []
     entries = [Write(HistoryPlace(*record.id, entry.seq), entry) for entry in step.entries]
     tombstone = DeletedPool(record.name, record.seq, wall_ms + RETENTION_MS)
     return [*entries, Write(SpecPlace(DELETED_POOL_KIND, f"{record.name}.{record.seq}"), tombstone)]

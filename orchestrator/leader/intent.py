@@ -7,6 +7,7 @@ from itertools import chain
 from fsm.desired import MAX_EDGES, MAX_GATEWAYS, allocate, needs_ipv6
 from fsm.effects import Write
 from fsm.features import PER_FAMILY_HEALTH
+from fsm.kinds import KINDS
 from fsm.listing import few
 from fsm.overlap import PrefixIndex
 from fsm.places import DesiredPlace, SpecPlace
@@ -342,11 +343,12 @@ def finished(known: Knowledge) -> tuple[Write, ...]:
     """Return the writes that remove deleted EIPPool and EdgeGateway specs from etcd once their teardown is complete."""
     done: list[SpecPlace] = []
     needed: set[str] = set()
-    for name, spec in known.pool_specs().items():
-        if spec.deleted and name not in known.pools:
-            done.append(SpecPlace(POOL_KIND, name))
-        else:
-            needed.add(spec.gateway_ref)
+    for type_, kind in KINDS.items():
+        for name, spec in known.specs_of(type_).items():
+            if spec.deleted and name not in known.records[type_]:
+                done.append(SpecPlace(kind.spec_kind, name))
+            else:
+                needed.add(spec.gateway_ref)
     over = [name for name, group in known.groups().items() if group.deleted and name not in needed]
     return tuple(Write(place, None) for place in (*done, *(SpecPlace(EDGE_GATEWAY_KIND, name) for name in over)))
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from fsm import core
 from fsm.conditions import observe
-from fsm.desired import pool_desired
 from fsm.effects import Write
 from fsm.evaluate import next_event
 from fsm.events import Event, PoolEvent
+from fsm.kinds import KINDS
 from fsm.places import DesiredPlace, MachineId, MachinePlace
 from fsm.pool_view import PoolView
 from fsm.records import EdgePool, NodePool, PoolRecord
@@ -58,7 +58,7 @@ class Settler:
         if before is None and (view.spec is None or view.spec.deleted):
             return None, counter
         record = changed or before or core.new_record(machine, instant, self._name, self._term())
-        if before is None:
+        if before is None and machine.type == "pool":
             record = replace(record, seq=deleted_pools.initial_seq(self._cache, machine.name))
         record = core.resume(record, instant, self._name, self._term())
         if record.state == PoolState.PENDING or any(r.needs_above for r in view.edge_reports.values()):
@@ -108,7 +108,9 @@ class Settler:
         If they exceed the per-transaction limit TOLD_AT_ONCE, they are sorted with the most urgent first.
         """
         stored = self._cache.desired(machine)
-        wanted = pool_desired(record, view.spec, view.group) if record and view.spec and view.group else {}
+        wanted = (
+            KINDS[machine.type].desired(record, view.spec, view.group) if record and view.spec and view.group else {}
+        )
         writes = [
             Write(DesiredPlace(*agent, *machine), value)
             for agent, value in wanted.items()

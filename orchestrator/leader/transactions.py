@@ -6,13 +6,14 @@ A batch is atomic. Its outcome is either `Done`, with the revision, or `Failed`.
 from collections.abc import Iterable, Sequence
 
 from fsm.effects import Done, Failed, FailureKind, Outcome, Write
-from fsm.places import CounterPlace, HistoryPlace
+from fsm.places import CounterPlace, HistoryPlace, MachinePlace
 from fsm.records import AgentBase
 from orchestrator.leader.writes import Batch
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import (
     MAX_TXN_OPS,
     Delete,
+    DeletePrefix,
     Guard,
     Indeterminate,
     KeyValue,
@@ -36,12 +37,19 @@ GUARD_FAILED = "transaction conflict: concurrent write or leadership lost"
 
 
 def operations(keys: Keys, write: Write) -> list[Op]:
-    """Return the etcd put or delete for a write, plus the deletion of any history entry that it rotates out."""
+    """Return the etcd put or delete for a write, plus the deletion of the history that it rotates out or ends."""
     key = keys.at(write.place)
     op = Delete(key) if write.value is None else Put(key, encode(write.value))
     if isinstance(place := write.place, HistoryPlace) and place.seq > HISTORY_KEPT and write.value is not None:
         return [op, Delete(keys.history(place.type, place.name, place.seq - HISTORY_KEPT))]
+    if isinstance(place, MachinePlace) and _ends_history(write):
+        return [op, DeletePrefix(keys.history_prefix(place.type, place.name))]
     return [op]
+
+
+def _ends_history(write: Write) -> bool:
+    """Whether a write deletes a state machine whose history is not retained, as that of a pool is."""
+    return write.value is None and isinstance(write.place, MachinePlace) and write.place.type != "pool"
 
 
 def chunks(batches: Iterable[Batch]) -> list[list[Batch]]:
@@ -64,7 +72,7 @@ def _size(write: Write) -> int:
         return 2 if write.place.seq > HISTORY_KEPT and write.value is not None else 1
     if isinstance(write.value, AgentBase):
         return 1 + len(write.value.accept) // PREFIXES_PER_OP
-    return 1
+    return 2 if _ends_history(write) else 1
 
 
 class Interpreter:

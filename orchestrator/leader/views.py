@@ -7,6 +7,7 @@ from operator import attrgetter
 
 from fsm.availability import for_pool
 from fsm.features import Needs, gateways_for, needs_of
+from fsm.kinds import KINDS
 from fsm.places import MachineId
 from fsm.pool import MOVING
 from fsm.pool_view import PoolView
@@ -94,17 +95,17 @@ class Lookout:
 
     def first_of(self, machines: Collection[MachineId], periodic: Iterable[MachineId] = ()) -> list[MachineId]:
         """Queue `machines` and, with the lowest priority, `periodic`; return the pools to reconcile next."""
-        specs, groups = self._cache.pool_specs(), self._cache.groups()
+        specs, groups = {type_: self._cache.specs_of(type_) for type_ in KINDS}, self._cache.groups()
         for machine in sorted(machines, key=attrgetter("name")):
-            group = groups[specs[machine.name].gateway_ref]
+            group = groups[specs[machine.type][machine.name].gateway_ref]
             self.backlog.add(machine, group.name, Priority.MOVED if self._moved(machine, group) else Priority.CHANGED)
         for machine in sorted(periodic, key=attrgetter("name")):
-            self.backlog.add(machine, specs[machine.name].gateway_ref, Priority.PERIODIC)
+            self.backlog.add(machine, specs[machine.type][machine.name].gateway_ref, Priority.PERIODIC)
         return self.backlog.take(A_TURN)
 
     def _moved(self, machine: MachineId, group: EdgeGatewaySpec) -> bool:
         """Return whether an edge reports that it executed a plan whose target is not yet the pool's recorded owner."""
-        record = self._cache.pools.get(machine.name)
+        record = self._cache.records[machine.type].get(machine.name)
         if record is None:
             return False
         follows_plan = record.state in MOVING and record.owner is not None and record.epoch in record.plans_told
@@ -125,7 +126,7 @@ class Lookout:
             record.owner if record else None,
         )
         health = self._health_of(group, needs, now)
-        return PoolView(
+        return KINDS[machine.type].view(
             now_s=now,
             spec=spec,
             group=group,
@@ -183,7 +184,12 @@ class Lookout:
 
 def _machines(known: Knowledge, groups: Container[str]) -> set[MachineId]:
     """Return the state machine IDs of the pools that belong to the EdgeGateways named in `groups`."""
-    return {MachineId("pool", name) for name, spec in known.pool_specs().items() if spec.gateway_ref in groups}
+    return {
+        MachineId(type_, name)
+        for type_ in KINDS
+        for name, spec in known.specs_of(type_).items()
+        if spec.gateway_ref in groups
+    }
 
 
 class Views(Mapping[MachineId, PoolView]):
@@ -199,7 +205,7 @@ class Views(Mapping[MachineId, PoolView]):
         return self._view(machine)
 
     def __contains__(self, machine: object) -> bool:
-        if not isinstance(machine, MachineId) or machine.type != "pool":
+        if not isinstance(machine, MachineId):
             return False
         spec = self._cache.specs_of(machine.type).get(machine.name)
         return spec is not None and spec.gateway_ref in self._cache.groups()

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import Any
 
 from fsm.events import PoolEvent
+from fsm.kinds import KINDS
 from fsm.listing import few, listed
 from fsm.places import MachinePlace, SpecPlace
 from fsm.records import (
@@ -70,7 +71,7 @@ def dump(
     `age_ms` describe the snapshot. `pool` restricts the dump to one pool.
     """
     reader = Reader(items, keys)
-    found = reader.all(keys.below(MachinePlace, "pool"), PoolRecord).values()
+    found = (record for type_ in KINDS for record in reader.all(keys.below(MachinePlace, type_), PoolRecord).values())
     records = [record for record in found if pool in (None, record.name)]
     machines = [
         {**machine(record), "history": _history(reader, record, history), **service_changes(record, history)}

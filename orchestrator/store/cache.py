@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import TypeVar, cast
 
 from fsm.effects import Write
-from fsm.kinds import machine_of
+from fsm.kinds import KINDS, machine_of
 from fsm.overlap import PrefixIndex
 from fsm.places import (
     AgentPlace,
@@ -358,8 +358,9 @@ class Knowledge:
         return self.specs_of("pool")
 
     def specs_of(self, type_: str) -> Mapping[str, PoolSpec]:
-        """Return the address pool specs by name, including those being deleted. Empty unless `type_` is "pool"."""
-        return self._specs(POOL_KIND, PoolSpec) if type_ == "pool" else {}
+        """Return the specs of a type in `fsm.kinds` by name, including those being deleted. Empty for other types."""
+        kind = KINDS.get(type_)
+        return self._specs(kind.spec_kind, PoolSpec) if kind is not None else {}
 
     def deleted_pools(self) -> Mapping[str, DeletedPool]:
         """Return the tombstones of deleted pools, by the last segment of their etcd key."""

@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import Any
 
 from fsm import records
+from fsm.kinds import KINDS, machine_of
 from fsm.places import (
     AgentPlace,
     CounterPlace,
@@ -94,7 +95,7 @@ TABLE: Mapping[type[Place], tuple[str, Mapping[str, type]]] = {
 """Key pattern and record types for each place. Upper-case segments stand for the place's fields.
 
 The record type is selected by the place's role, kind and type. An entry under a bare role or under "" applies to every
-pool.
+type in `fsm.kinds`.
 """
 
 
@@ -104,7 +105,7 @@ def record_at(place: Place) -> type | None:
     role, kind, type_ = (getattr(place, field, "") for field in ("role", "kind", "type"))
     if own := held.get(" ".join(filter(None, (role, kind, type_)))):
         return own
-    known = type_ == "pool" if type_ else kind in ("", POOL_KIND)
+    known = type_ in KINDS if type_ else not kind or machine_of(kind, "") is not None
     return held.get(role) or held.get("") if known else None
 
 

@@ -210,6 +210,12 @@ def test_the_reserved_epoch_includes_plans_that_are_not_yet_executed() -> None:
     assert (state.highest_epoch, state.reserved_epoch) == (5, 9)
 
 
+def test_a_plan_below_the_highest_epoch_of_its_prefix_is_not_executed() -> None:
+    state = FenceState({"web": Accepted(replace(WEB, plan=(Plan("gw-b", 6, 5),)), 100)}, {"192.0.2.0/24": 8})
+    after, reasons = execute_all(state, {"web": 6})
+    assert after == state and "is below 8" in reasons["web"]
+
+
 def test_a_state_of_an_older_version_is_taken_apart() -> None:
     both = {"old": Accepted(EdgePool((P, Q), "gw-b", 2), 10), "new": Accepted(EdgePool((P,), "gw-a", 8), 20)}
     state = apart(FenceState(both, {P: 8, Q: 2}))

@@ -1,11 +1,13 @@
 """What fails for one pool alone, in the store or in here, keeps no other one."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from fsm.desired import pool_desired
+from fsm.kinds import KINDS
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from orchestrator.leader.loop import REFUSED_IN_A_ROW
 from orchestrator.store.port import Guard, Op, Refused, TxnResult
@@ -75,7 +77,7 @@ async def test_one_pools_exception_keeps_no_other(monkeypatch: pytest.MonkeyPatc
             raise KeyError("gw-x")
         return pool_desired(record, spec, group)
 
-    monkeypatch.setattr("orchestrator.leader.reconciler.pool_desired", broken)
+    monkeypatch.setitem(KINDS, "pool", replace(KINDS["pool"], desired=broken))
     owner = world.machine().owner
     world.ask("drain", "web")
     await world.round(leader, ticks=12)

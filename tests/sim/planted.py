@@ -11,6 +11,7 @@ from typing import Any
 from dataplane.model import Route
 from fsm import desired, edge_numbers, evaluate, fence, pool_acts, split
 from fsm.events import Event, PoolEvent
+from fsm.kinds import KINDS
 from fsm.placement import rank
 from fsm.policy import core as policy_core
 from fsm.records import Plan, PoolSpec
@@ -21,7 +22,7 @@ from orchestrator.agents.edge.moves import Moves
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.node.egress import TenantEgress
-from orchestrator.leader import gateway_health, reconciler, transactions
+from orchestrator.leader import gateway_health, transactions
 from orchestrator.leader.transactions import Interpreter
 from orchestrator.store import generation
 from orchestrator.store.cache import Knowledge
@@ -171,15 +172,15 @@ def _confirms_blindly(verify):
     return changed
 
 
-def _plans_differ_by_edge(pool_desired):
+def _plans_differ_by_edge():
     def changed(record, spec, group):
-        wanted = pool_desired(record, spec, group)
+        wanted = desired.pool_desired(record, spec, group)
         if (command := wanted.get(("edge", "edge-2"))) is not None:
             pairs = zip(command.plan, reversed(command.plan), strict=True)
             wanted["edge", "edge-2"] = replace(command, plan=tuple(replace(p, target=q.target) for p, q in pairs))
         return wanted
 
-    return changed
+    KINDS["pool"] = replace(KINDS["pool"], desired=changed)
 
 
 PLANTED: dict[str, Planted] = {
@@ -254,7 +255,7 @@ PLANTED: dict[str, Planted] = {
         (Step("store_cut", 0.0, "edge"), Step("forget", 0.1)),
     ),
     "each edge has its own order of standbys": Planted(
-        _wrapped(reconciler, "pool_desired", _plans_differ_by_edge), ("S2",), partitions=True
+        _plans_differ_by_edge, ("S2",), partitions=True
     ),
     "edges fail every pool over by themselves": Planted(
         _put(PoolSpec, "may_split", property(lambda _: True)), ("P1", "P5"), partitions=True
