@@ -10,7 +10,7 @@ from pathlib import Path
 from fsm.availability import blocks
 from fsm.records import PathFault, PoolSpec
 from fsm.records.forwarding import CHECK_INTERVAL_S, FIRST_PORT, HOST, NO_CHECK, Forward, PortRule
-from fsm.types import Probe
+from fsm.types import SERVICE_ABSENT, Probe
 from orchestrator.cli.environment import CliError, Environment, Exit
 from orchestrator.cli.status import status_now
 from orchestrator.intent.exposures import Json
@@ -40,6 +40,8 @@ class Outcome:
     standby: str | None = None
     faults: tuple[tuple[str, Json], ...] = ()
     service_failing: bool = False
+    absent: str = ""
+    """On which gateways the service does not work although that is no fault, and why."""
 
 
 def find(status: Json, name: str) -> Json | None:
@@ -63,7 +65,8 @@ def outcome(status: Json, spec: PoolSpec) -> Outcome:
         confirmed = check in (Probe.PASSING, UNCHECKED) and all(edge["agent"] == "fresh" for edge in edges)
         state = State.SERVED if confirmed and judged["word"] in (Word.OK, Word.DEGRADED) else State.PENDING
     reasons = tuple(judged["reasons"]) or (() if state is State.SERVED else (judged["text"],))
-    return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING)
+    absent = next((each["message"] for each in pool["conditions"] if each["type"] == SERVICE_ABSENT), "")
+    return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING, absent)
 
 
 def _shows(shown: Sequence[Json], rules: Sequence[PortRule]) -> bool:

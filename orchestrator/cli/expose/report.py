@@ -34,6 +34,8 @@ def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, 
         (forward,) = spec.forwards
         verb = "forwarded" if spec.check_disabled else "served"
         print(f"{_route(spec, group)} is {verb} by {result.owner}; standby: {result.standby or 'none'}")
+        if result.absent:
+            print(f"Note: {result.absent}.")
         if spec.check_disabled:
             print("The service is not checked: if it stops, the status stays OK and the pool does not move.")
         else:
