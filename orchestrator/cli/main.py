@@ -156,6 +156,59 @@ def _command(name: str) -> Any:
     return typer.main.get_group(parent).commands[name]
 
 
+SELECTORS = frozenset(
+    [
+        "--to",
+        "--address",
+        "--pool-address",
+        "--lan-address",
+        "--local-address",
+        "--group",
+        "--name",
+        "--namespace",
+        "--node",
+        "--host",
+        "--policy",
+    ]
+)
+"""Options that name what a command acts on. Whoever gives two values means both, so that is an error."""
+
+
+def _check_repeated_options(command: Any) -> Any:
+    """Make `command` and its subcommands reject or warn about a single-valued option that is given several values.
+
+    The argument parser would silently keep the last.
+    """
+    make_parser = command.make_parser
+
+    def checking_parser(ctx: Any) -> Any:
+        def parse(args: list[str]) -> Any:
+            _, _, given = parsed = make_parser(ctx).parse_args(list(args))
+            for option in dict.fromkeys(each for each in given if given.count(each) > 1):
+                if not (option.multiple or option.is_flag or option.count or ctx.resilient_parsing):
+                    option.multiple = True
+                    values = make_parser(ctx).parse_args(list(args))[0][option.name]
+                    option.multiple = False
+                    _report_repeated(ctx, max(option.opts, key=len), len(set(values)))
+            return parsed
+
+        parser = make_parser(ctx)
+        parser.parse_args = parse
+        return parser
+
+    command.make_parser = checking_parser
+    for subcommand in getattr(command, "commands", {}).values():
+        _check_repeated_options(subcommand)
+    return command
+
+
+def _report_repeated(ctx: Any, option: str, values: int) -> None:
+    if values > 1 and option in SELECTORS:
+        ctx.fail(f"Option '{option}' takes one value, but is given {values}.")
+    if values > 1:
+        print(f"warning: {option} is given {values} values; only the last is used", file=sys.stderr)
+
+
 class Commands(Mapping[str, Any]):
     """Lazy mapping of the built-in commands. Importing all of them would take longer than most take to run."""
 
@@ -190,7 +243,7 @@ class Root(TyperGroup):
         found = super().get_command(ctx, cmd_name)
         if found is None:
             found = self._plugin(cmd_name)
-        return found
+        return found and _check_repeated_options(found)
 
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the names of all subcommands: the built-in ones first, then those from plug-ins."""

@@ -21,6 +21,8 @@ from orchestrator.intent.manifests import API_VERSION
 Json = dict[str, Any]
 
 POOL_RANGES = {4: "10.79.0.0/16", 6: "fd79::/112"}
+SPARE_RANGES = {4: ("10.179.0.0/16", "172.25.79.0/24", "198.19.79.0/24"), 6: ("fd62:6770:79::/112",)}
+"""Used in this order where a site's own networks cover `POOL_RANGES`."""
 GATEWAY = "gateway"
 """The target that stands for each gateway itself."""
 MAX_RANGES = 64
@@ -139,14 +141,21 @@ def bracketed(text: str) -> str:
 
 
 def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
-    """Pick a private address for a new pool: the first in `POOL_RANGES` unused by the manifests and `reserved`."""
-    used = [*reserved, *(x for pool in intent.pools for x in (*pool.addresses, *(f.to for f in pool.forwards)))]
+    """Pick a private address for a new pool: the first that neither the manifests nor the prefixes `reserved` use."""
+    used = [*reserved, *(x for pool in intent.pools for x in (*pool.addresses, *pool.session_addresses))]
+    used += [forward.to for pool in intent.pools for forward in pool.forwards]
     used += [x for g in intent.edge_gateways for x in (g.tunnel_ipv4, g.tunnel_ipv6, g.probe_ipv4, g.probe_ipv6)]
-    spans = [span(each) for each in used if each]
-    for address in ip_network(POOL_RANGES[version]).hosts():
-        if not any(meet((version, int(address), int(address)), each) for each in spans):
-            return str(address)
-    raise ValueError(f"no address of {POOL_RANGES[version]} is free; give an unused private one with --pool-address")
+    spans = sorted(span(each) for each in used if each)
+    ranges = POOL_RANGES[version], *SPARE_RANGES[version]
+    for network in map(ip_network, ranges):
+        first = int(network.network_address)
+        free = first + 1
+        for each in spans:
+            if meet((version, free, free), each):
+                free = each[2] + 1
+        if free < int(network.broadcast_address):
+            return str(network[free - first])
+    raise ValueError(f"no address of {', '.join(ranges)} is free; give an unused private one with --pool-address")
 
 
 def pool_name(mapping: PortMapping) -> str:

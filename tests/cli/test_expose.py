@@ -2,18 +2,26 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 import typer.main
 from typer.testing import CliRunner
 
 from dataplane.host import atomic_file
-from fsm.records import HealthCheck
+from dataplane.host.networks import HostNetwork
+from dataplane.host.sockets import Listener
+from fsm.records import HealthCheck, Identity
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.cli.environment import Environment
+from orchestrator.cli.expose import networks, server
 from orchestrator.cli.main import app
 from orchestrator.intent.example import example_manifests
 from orchestrator.intent.folder import read_now
+from orchestrator.store.port import Put
+from orchestrator.store.records import encode
+from tests.cli.stand_ins import KEYS, InstantClock
+from tests.contract.store.fake import FakeEtcd
 
 WEB = "443/tcp --to 192.168.1.20:8443"
 
@@ -28,8 +36,15 @@ def folder(tmp_path):
     return path
 
 
-def expose(folder, words, code=0):
-    env = Environment(etc=folder.parent, run=folder.parent)
+def environment(folder, lan_address=""):
+    """Return the environment of a host whose etcd knows the LAN address of gw-a."""
+    etcd = FakeEtcd(InstantClock())
+    etcd.commit([Put(KEYS.spec("Identity", "node.gw-a"), encode(Identity("node", "gw-a", "key", lan_address)))])
+    return Environment(open_store=lambda *_: etcd.client(), etc=folder.parent, run=folder.parent)
+
+
+def expose(folder, words, code=0, lan_address=""):
+    env = environment(folder, lan_address)
     result = CliRunner().invoke(app, ["expose", *words.split(), "--wait=0"], obj=env, catch_exceptions=False)
     assert result.exit_code == code, result.output
     return result.output
@@ -122,6 +137,11 @@ def test_exposing_ssh_on_another_host_warns_of_the_shared_address(folder, words,
         ("80,1000-3000 --to gateway:80,4000", 3, "at most 1024 ports"),
         ("80,81 --to gateway --pool-address 10.79.0.9", 3, "needs its own"),
         ("443 --to gateway --pool-address 10.79.0.9", 6, "has 10.79.0.1"),
+        ("80 --to gateway --pool-address 8.8.8.8", 3, "is public"),
+        ("80 --to gateway --pool-address 2606:4700::1", 3, "is public"),
+        ("80 --to 172.16.5.2 --pool-address 172.16.5.9", 3, "172.16.5.0/24, the network of the target"),
+        ("80 --to gateway --pool-address 192.168.1.9", 3, "the network of 192.168.1.20 in expose-tcp-443"),
+        ("80 --to gateway --pool-address 10.77.0.9", 3, "tunnel.ipv4"),
         ("https --to gateway", 2, "such as 443/tcp"),
         ("tcp 443 --to gateway", 2, "such as 443/tcp"),
         ("remove 400-500", 4, "expose-tcp-443"),
@@ -189,8 +209,58 @@ def test_an_ipv6_target_that_looks_like_a_port_gets_a_note(folder):
     assert "note" not in expose(folder, "443 --to 2001:db8::443")
 
 
+@pytest.fixture
+def on_edge(monkeypatch):
+    """Make this host an edge on which sshd listens, and return the list of its networks."""
+    found = [HostNetwork("203.0.113.0/24", "eth0", "203.0.113.1")]
+    monkeypatch.setattr(server, "edge_addresses", lambda _: {each.address for each in found if each.address})
+    monkeypatch.setattr(server, "listeners", lambda _: [Listener("tcp", "0.0.0.0", 22)])
+    monkeypatch.setattr(server.firewall, "listing", AsyncMock(return_value='{"nftables": []}'))
+    monkeypatch.setattr(networks, "host_networks", lambda **_: found)
+    return found
+
+
+@pytest.mark.parametrize("address", ["", "--address 203.0.113.1"])
+def test_a_port_in_use_on_the_server_stops_the_whole_command(folder, on_edge, address):
+    before = files(folder)
+    assert "port 22/tcp is in use" in expose(folder, f"80,22 --to gateway {address}", 6)
+    assert files(folder) == before
+
+
+@pytest.mark.parametrize(
+    ("network", "target", "lan_address", "chosen"),
+    [
+        (None, "10.10.0.13", "10.10.0.11", "10.79.0.1"),
+        (HostNetwork("10.79.0.0/24", "eth1", "10.79.0.2"), "gateway", "", "10.79.1.0"),
+        (HostNetwork("10.0.0.0/8", "eth1", via="10.0.0.1"), "gateway", "", "172.25.79.1"),
+        (None, "10.79.3.20", "", "10.179.0.1"),
+        (None, "gateway", "10.79.0.11", "10.179.0.1"),
+        (None, "fd79::20", "", "fd62:6770:79::1"),
+    ],
+)
+def test_the_pool_address_avoids_the_sites_networks(folder, on_edge, network, target, lan_address, chosen):
+    on_edge += filter(None, [network])
+    expose(folder, f"443 --to {target}", lan_address=lan_address)
+    assert read_now(folder).pools[0].port_mappings[0].to == chosen
+
+
+def test_a_requested_pool_address_must_be_outside_the_sites_networks(folder, on_edge):
+    on_edge += [HostNetwork("172.17.0.0/16", "docker0", "172.17.0.1"), HostNetwork("10.0.0.0/8", "eth1")]
+    words = "443 --to gateway --pool-address"
+    assert "172.17.0.0/16 on docker0" in expose(folder, f"{words} 172.17.9.9", 3)
+    assert "the gateway gw-a" in expose(folder, f"{words} 10.1.1.9", 3, lan_address="10.1.1.11")
+    expose(folder, f"{words} 10.1.2.9", lan_address="10.1.1.11")
+
+
+def test_a_session_address_is_no_target(folder):
+    expose(folder, WEB)
+    with (folder / "expose-tcp-443.yaml").open("a") as file:
+        file.write("  sessionAddresses: [192.168.1.200]\n")
+    assert "a session address of expose-tcp-443" in expose(folder, "80 --to 192.168.1.200", 3)
+
+
 def test_concurrent_commands_get_different_addresses(folder):
-    command, env = typer.main.get_command(app), Environment(etc=folder.parent)
+    command, env = typer.main.get_command(app), environment(folder)
 
     def run(port):
         command.main(["expose", str(port), "--to=gateway", "--wait=0"], obj=env, standalone_mode=False)

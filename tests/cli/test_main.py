@@ -140,3 +140,17 @@ def test_the_command_is_installed() -> None:
         pytest.skip("needs the bgplb command beside this Python (make setup)")
     found = subprocess.run([command, "version"], capture_output=True, text=True, timeout=60, check=False)
     assert (found.returncode, found.stdout.split()[0]) == (0, "bgplb")
+
+
+@pytest.mark.parametrize("words", ["pool move web --to gw-a --to=gw-b", "expose --to 10.0.0.1 443 --to 10.0.0.2"])
+def test_two_targets_are_a_usage_error(bgplb: Run, on_stage: Stage, words: str) -> None:
+    result = bgplb(*words.split())
+    assert (result.exit_code, on_stage.leader.asked) == (2, [])
+    assert "'--to' takes one value, but is given 2" in result.stderr
+
+
+def test_another_repeated_option_keeps_its_last_value_and_says_so(bgplb: Run) -> None:
+    result = bgplb("fsm", "dump", "-o", "yaml", "--output", "json")
+    assert json.loads(result.stdout)["machines"]
+    assert result.stderr == "warning: --output is given 2 values; only the last is used\n"
+    assert bgplb("fsm", "dump", "-o", "json", "--output", "json").stderr == ""

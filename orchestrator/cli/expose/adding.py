@@ -1,17 +1,19 @@
 """Plans and saves the manifests of `bgplb expose add`. The ports of one command are saved together or not at all."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import PortMapping
 from orchestrator.cli.environment import CliError, Exit
-from orchestrator.cli.expose import server
+from orchestrator.cli.expose import networks, server
 from orchestrator.cli.expose.folder import Folder, locked, render
 from orchestrator.cli.expose.progress import Outcome
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Json, Ports
+from orchestrator.intent.loader import Intent
 
 
 @dataclass(frozen=True)
@@ -83,23 +85,32 @@ def requested(
 
 
 def plan(
-    folder: Folder, group: EdgeGatewaySpec, wanted: Sequence[Exposure], addresses: Addresses, own: set[str]
+    folder: Folder,
+    group: EdgeGatewaySpec,
+    wanted: Sequence[Exposure],
+    addresses: Addresses,
+    own: set[str],
+    site_networks: Callable[[], Sequence[networks.Network]],
 ) -> list[Change]:
     """Return a validated change for each exposure, without writing. `own` are this host's addresses if it is an edge.
 
-    Raises ValueError for bad input, and CliError if a port is taken.
+    `site_networks` is called only if a pool is created. Raises ValueError for bad input, and CliError if a port is
+    taken.
     """
     target, public = wanted[0].target[0], addresses.public
     if target and target in {public, *(edge.endpoint for edge in group.edges)}:
         raise ValueError(f"--to: {target} is where clients connect; give the service's address on the gateways' LAN")
+    for pool in (pool for pool in folder.intent.pools if pool.gateway_ref == group.name):
+        if target in pool.session_addresses:
+            raise ValueError(f"--to: {target} is a session address of {pool.name}; give the service's own address")
     reserved = [target, public, *own]
     if addresses.pool and addresses.pool in reserved:
         raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
+    in_use = cache(lambda: [*site_networks(), *(networks.around(target, "the target") if target else ())])
     manifests: dict[str, Json] = {}
     for each in wanted:
-        private = addresses.pool or exposures.free_address(folder.intent, addresses.version, reserved)
-        ports = each.ports
-        mapping = PortMapping(server.as_seen(public, group, own), ports.protocol, ports.first, ports.last, private)
+        ports, any_address = each.ports, exposures.POOL_RANGES[addresses.version]
+        mapping = PortMapping(server.as_seen(public, group, own), ports.protocol, ports.first, ports.last, any_address)
         if existing := _existing(folder, group, mapping):
             document = folder.document(existing)
             if addresses.pool not in ("", current := existing.port_mappings[0].to):
@@ -108,12 +119,30 @@ def plan(
         else:
             if own and mapping.address in {"", *own}:
                 server.require_free(mapping, own)
+            mapping = replace(mapping, to=_pool_address(folder.intent, addresses, reserved, in_use()))
             document = exposures.manifest(_free_name(folder, mapping), group.name, mapping)
-            reserved.append(private)
+            reserved.append(mapping.to)
         name = document["metadata"]["name"]
         manifests[name] = exposures.configured(document, each.target, each.settings, each.http_path, each.http)
     before, after = {pool.name: pool for pool in folder.intent.pools}, folder.preview_all(manifests)
     return [Change(each, after[name], before.get(name), folder.content(name)) for name, each in manifests.items()]
+
+
+def _pool_address(
+    intent: Intent, addresses: Addresses, reserved: Sequence[str], in_use: Sequence[networks.Network]
+) -> str:
+    """Return the address for a new pool: the requested one if it is usable, or else a free one. Raises ValueError."""
+    stated = [
+        network
+        for pool in intent.pools
+        for host in filter(None, (*pool.session_addresses, *(forward.to for forward in pool.forwards)))
+        for network in networks.around(host, f"{host} in {pool.name}")
+    ]
+    in_use = [*in_use, *stated]
+    if not addresses.pool:
+        return exposures.free_address(intent, addresses.version, [*reserved, *(each.prefix for each in in_use)])
+    networks.require_unused(addresses.pool, in_use)
+    return addresses.pool
 
 
 def _existing(folder: Folder, group: EdgeGatewaySpec, mapping: PortMapping) -> PoolSpec | None:

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -17,6 +18,7 @@ from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
 from orchestrator.cli.expose import adding, removal, selection, server
 from orchestrator.cli.expose.folder import Folder, locate, locked, render
+from orchestrator.cli.expose.networks import site_networks
 from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome
 from orchestrator.cli.expose.report import report, rows, shared_source_warning
 from orchestrator.cli.host_setup import OpenFirewallOption
@@ -124,7 +126,8 @@ def add(
         str | None, typer.Option(metavar="HEX", help="A datagram to which the UDP service must reply.")
     ] = None,
     pool_address: Annotated[
-        str | None, typer.Option(metavar="IP", help="Private address of a new pool. Default: from 10.79.0.0/16.")
+        str | None,
+        typer.Option(metavar="IP", help="Private address of a new pool, outside your networks. Default: a free one."),
     ] = None,
     group: Group = None,
     open_firewall: OpenFirewallOption = False,
@@ -164,7 +167,8 @@ def add(
         print(f"note: --to {to} is an address without a port; for a port, write {meant}", file=sys.stderr)
     with locked(locate(env, manifests)) as folder, _user_input():
         edges, own = folder.group(group), server.edge_addresses(env)
-        changes = adding.plan(folder, edges, wanted, adding.Addresses(version, public, private), own)
+        in_use = partial(site_networks, env, config, edges.gateways, on_edge=bool(own))
+        changes = adding.plan(folder, edges, wanted, adding.Addresses(version, public, private), own, in_use)
         if dry_run:
             print("---\n".join(render(each.document) for each in changes), end="")
             return

@@ -1,0 +1,78 @@
+"""Collects the networks that a new pool's private address must stay out of.
+
+The edge and the gateways route that address into the tunnels or to a service, which would cut off a host that has it.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_network
+from pathlib import Path
+from typing import NamedTuple
+
+from dataplane.errors import DataplaneError
+from dataplane.host.networks import host_networks
+from fsm.overlap import meet, span
+from fsm.records import Identity
+from orchestrator.cli.environment import CliError, Environment, Exit, with_store
+from orchestrator.config.cli import CliConfig
+from orchestrator.store.keys import IDENTITY_KIND, Keys
+from orchestrator.store.port import Store
+from orchestrator.store.records import decode
+
+_LAN_LENGTH = {4: 24, 6: 64}
+"""Only an address of a LAN is known here, so its prefix is assumed to have this length."""
+_SITE_LENGTH = {4: 16, 6: 48}
+"""The largest likely LAN. A shorter route is a summary, such as a cloud's 10.0.0.0/8."""
+
+
+class Network(NamedTuple):
+    """A prefix and its description. One that is not `certain` is avoided, but --pool-address may lie in it."""
+
+    prefix: str
+    what: str
+    certain: bool = True
+
+
+def around(address: str, what: str) -> Iterator[Network]:
+    """Yield the networks in which the host with this address probably lies."""
+    version = ip_network(address).version
+    for lengths, certain in ((_LAN_LENGTH, True), (_SITE_LENGTH, False)):
+        prefix = str(ip_network((address, lengths[version]), strict=False))
+        yield Network(prefix, f"{prefix}, the network of {what}", certain)
+
+
+def site_networks(env: Environment, config: Path | None, gateways: Collection[str], *, on_edge: bool) -> list[Network]:
+    """Return the networks of this host if it is an edge, and the gateways' LANs if etcd answers."""
+    try:
+        found = [
+            Network(each.prefix, f"{each} of this server", bool(each.address) or not _is_summary(each.prefix))
+            for each in (host_networks() if on_edge else ())
+        ]
+    except DataplaneError as error:
+        raise CliError(Exit.PREREQUISITE, f"cannot read this server's networks: {error}") from error
+    with suppress(CliError):  # manifests can be edited while etcd is down
+        for identity in with_store(env, config, partial(_identities, gateways)) if gateways else ():
+            found += around(identity.lan_address, f"the gateway {identity.name}")
+    return found
+
+
+def _is_summary(prefix: str) -> bool:
+    network = ip_network(prefix)
+    return network.prefixlen < _SITE_LENGTH[network.version]
+
+
+async def _identities(gateways: Collection[str], store: Store, cli: CliConfig) -> list[Identity]:
+    stored = await store.list(Keys(cli.etcd.prefix).spec(IDENTITY_KIND, "node."))
+    identities = (decode(kv.value, Identity, kv.key) for kv in stored.items)
+    return [each for each in identities if each.name in gateways and each.lan_address]
+
+
+def require_unused(address: str, networks: Iterable[Network]) -> None:
+    """Raise ValueError unless `address`, the value of --pool-address, is private and outside the certain networks."""
+    advice = "give a private address outside your networks, or leave the option out"
+    if ip_network(address).is_global:
+        raise ValueError(f"--pool-address: {address} is public, and clients connect to --address; {advice}")
+    for each in networks:
+        if each.certain and meet(span(address), span(each.prefix)):
+            raise ValueError(f"--pool-address: {address} lies in {each.what}; {advice}")
