@@ -58,7 +58,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "pki issue": ("--edge edge-1 {pki}",),
     "pki renew": ("--within 1000 {pki}",),
     "pki status": ("{pki}", "-o json {pki}"),
-    **{f"pool {verb}": ("{pool} {why} {cli}",) for verb in ("drain", "hold", "release")},
+    **{f"pool {verb}": ("{pool} {why} {cli}",) for verb in ("accept", "drain", "hold", "release")},
     "pool addresses": ("{pool}",),
     "pool move": ("{pool} --to gw-b {why} {cli}",),
     "site apply": ("{site}",),
