@@ -72,6 +72,19 @@ def test_what_carries_packets_comes_before_what_starts(unit: str) -> None:
     assert (setting(text, "Nice"), setting(text, "CPUWeight")) == (["-15"], ["2800"])
 
 
+@pytest.mark.parametrize(
+    ("role", "needed"),
+    [
+        ("node-agent", "bgplb-bird.service etcd.service bgplb-orchestrator.service nftables.service"),
+        ("edge-agent", "bgplb-bird.service nftables.service"),
+        ("orchestrator", "etcd.service"),
+    ],
+)
+def test_a_shutdown_stops_a_daemon_before_what_it_needs(role: str, needed: str) -> None:
+    after = " ".join(setting((FOLDER / f"bgplb-{role}.service").read_text(), "After")).split()
+    assert {"network.target", *needed.split()} <= set(after)
+
+
 def test_a_bird_without_configuration_fails_no_start() -> None:
     """It ends at once until the agent has written one; any type but this may make that the end of the start's job."""
     assert setting((FOLDER / "bgplb-bird.service").read_text(), "Type") == ["simple"]
