@@ -11,14 +11,16 @@ unexport PYTHONDONTWRITEBYTECODE
 export MYPY_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bgplb/mypy
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-kubernetes demo-egress check test test-system test-debian13 chaos fuzz sim vm image packages containers lint quick every docs crds bench bench-rivals setup-traffic bench-traffic measure figures soak lock clean
+.PHONY: help python setup demo demo-kubernetes demo-egress check test test-system test-debian13 chaos fuzz sim vm image packages containers lint quick every docs crds bench bench-rivals setup-traffic bench-traffic measure figures soak lock clean
 
 help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
 
-setup: ## install what is missing: system packages (no service started or enabled) and .venv
+python: ## check that python3 is new enough for the setup
 	@command -v $(PYTHON) >/dev/null || { echo "setup: failed: no $(PYTHON): apt-get install python3 python3-venv" >&2; exit 8; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 8))' || { echo "setup: failed: $(PYTHON) is too old: install Python 3.11 or newer" >&2; exit 8; }
+
+setup: python ## install what is missing: system packages (no service started or enabled) and .venv
 	@$(PYTHON) deploy/setup/setup.py
 
 demo: setup ## fail a pool over across an emulated WAN and count lost packets (root; about a minute)
@@ -76,7 +78,8 @@ vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel in a V
 image: setup ## build the image build/image.tar and its SBOM; needs no container engine
 	$(BIN)/python deploy/image/build.py
 
-packages: setup ## Debian packages for this release and architecture: build/packages (SIGN=KEY: a signed repository)
+packages: python ## Debian packages for this release and architecture: build/packages (SIGN=KEY: a signed repository)
+	@$(PYTHON) deploy/setup/setup.py --venv-only
 	$(BIN)/python deploy/debian/build.py $(if $(SIGN),--sign '$(SIGN)')
 
 containers: image ## test the image, and three orchestrators in containers if an engine can start (root; minutes)

@@ -64,13 +64,13 @@ ALTERNATIVES = {"bird2": ("bird3",)}
 VENV_PACKAGE = "python3-venv"
 
 
-def missing_packages(need_venv: bool, more: Iterable[str]) -> list[str]:
-    """The sorted packages of NEEDED and `more` that are not installed.
+def missing_packages(need_venv: bool, more: Iterable[str], base: Iterable[str] = NEEDED) -> list[str]:
+    """The sorted packages of `base` and `more` that are not installed.
 
     Raises:
         SetupError: this is not a Debian-like system.
     """
-    wanted = [*NEEDED, *more]
+    wanted = [*base, *more]
     if shutil.which("dpkg-query") is None or shutil.which("apt-get") is None:
         raise SetupError("this is not Debian (no dpkg, no apt-get): install these by hand: " + " ".join(sorted(wanted)))
     wanted += [VENV_PACKAGE] if need_venv else []

@@ -1,6 +1,7 @@
 """Make this machine ready to run bgplb from its repository: system packages and `.venv`.
 
     python3 deploy/setup/setup.py [--check] [--browser] [--firewalls] [--vm] [--containers] [--rivals] [--traffic]
+    python3 deploy/setup/setup.py [--check] --venv-only
 
 It lists what is missing before it installs any of it, does nothing when nothing is missing,
 and never leaves a service started or enabled that was not so before. Standard library only,
@@ -48,14 +49,16 @@ def announce(missing: list[str], state: str, python: Interpreter | None) -> None
     say(f"  nothing else; the full output goes to {LOG.relative_to(ROOT)}")
 
 
-def set_up(check_only: bool, more: list[str]) -> int:
+def set_up(check_only: bool, more: list[str], venv_only: bool = False) -> int:
     """List, then install, what is missing; `more`: packages that only some tests need.
+
+    `venv_only` leaves out the programs that bgplb and its lab run, which a build host does not need.
 
     Raises:
         SetupError: a prerequisite is missing; its text is the one sentence to show.
     """
     python = find_interpreter(VENV)
-    missing = missing_packages(python is None, more)
+    missing = missing_packages(python is None, more, base=()) if venv_only else missing_packages(python is None, more)
     state = environment_state(python)
     if not missing and state == "ready":
         say(f"everything is there: system packages, and {len(locked())} Python packages in .venv")
@@ -93,6 +96,7 @@ def main() -> int:
     parser.add_argument("--containers", action="store_true", help="also what the tests in containers need: an engine")
     parser.add_argument("--rivals", action="store_true", help="also what bgplb is measured beside: keepalived")
     parser.add_argument("--traffic", action="store_true", help="also what the benchmarks under traffic need")
+    parser.add_argument("--venv-only", action="store_true", help="only what building the packages needs: .venv")
     arguments = parser.parse_args()
     asked = {
         "browser": NEEDED_FOR_BROWSER,
@@ -109,7 +113,7 @@ def main() -> int:
         with LOG.with_suffix(".lock").open("w") as lock:
             # Two at the same time would install into each other's half-made .venv.
             fcntl.flock(lock, fcntl.LOCK_EX)
-            return set_up(arguments.check, more)
+            return set_up(arguments.check, more, arguments.venv_only)
     except SetupError as problem:
         say(f"failed: {problem}", stream=sys.stderr)
         return EXIT_PREREQUISITE

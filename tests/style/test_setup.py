@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -144,6 +145,18 @@ def test_packages_are_listed_before_any_is_installed(tmp_path: Path, monkeypatch
         module.set_up(check_only=False, more=[])
     assert any("bird2 nftables" in line for line in said)
     assert module.set_up(check_only=True, more=[]) == module.EXIT_MISSING
+
+
+def test_building_packages_installs_no_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    module, said = script("setup"), []
+    monkeypatch.setattr(module, "say", said.append)
+    monkeypatch.setitem(module.missing_packages.__globals__, "is_installed", lambda name: False)
+    module.set_up(check_only=True, more=[], venv_only=True)
+    assert "etcd-server" not in "".join(said)
+    module.set_up(check_only=True, more=[])
+    assert "etcd-server" in "".join(said)
+    plan = subprocess.run(["make", "--dry-run", "packages"], cwd=REPOSITORY, capture_output=True, text=True, check=True)
+    assert [line.split("setup.py")[1] for line in plan.stdout.splitlines() if "setup.py" in line] == [" --venv-only"]
 
 
 def test_what_the_virtual_machine_needs_is_asked_for_only_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
