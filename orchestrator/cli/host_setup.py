@@ -121,28 +121,62 @@ def unicast(option: str, text: str, *, local: bool = False) -> str:
     return str(ip)
 
 
+def plan_server() -> int:
+    """Check that a new server leaves this host's networks and ports alone, and return its first WireGuard port.
+
+    Raises CliError.
+    """
+    import asyncio
+
+    from dataplane.host.networks import host_networks
+    from orchestrator.agents.host_conflicts import routing_port_conflicts
+    from orchestrator.site import address_plan, firewall
+    from orchestrator.site.local_network import addresses
+
+    networks = host_networks()
+    ranges = address_plan.free_ranges(networks)
+    if found := list(address_plan.overlaps(ranges, networks)):
+        fix = "so does every alternative. Nothing was changed: see 'Manual setup' in docs/install.md"
+        raise CliError(Exit.REFUSED, f"{'; '.join(found)} of this host, and {fix}")
+    if found := list(routing_port_conflicts(edge=True)):
+        raise CliError(Exit.REFUSED, f"{'; '.join(found)}. Nothing was changed: free that, and run this again")
+    if (port := address_plan.free_port_base(asyncio.run(firewall.listing()), addresses())) is None:
+        text = f"WireGuard needs {address_plan.PORT_BLOCK} free UDP ports in a row above {address_plan.PORT_BASE}"
+        raise CliError(Exit.REFUSED, f"{text}. Nothing was changed: free them, and run this again")
+    for path, prefix in address_plan.changed(ranges).items():
+        print(f"this host uses a part of {address_plan.DEFAULTS[path]}, so tunnel.{path} is {prefix}")
+    if port != address_plan.PORT_BASE:
+        print(f"this host uses UDP ports from {address_plan.PORT_BASE} on, so tunnel.portBase is {port}")
+    return port
+
+
 def check_firewall(env: Environment, openings: "Sequence[Opening]", *, add: bool) -> bool:
     """Print the firewall rules that this host lacks or, with `add`, add them. Returns False if any remain missing."""
     import asyncio
 
-    from orchestrator.site import firewall, systemd
+    from orchestrator.site import firewall
 
-    rules = firewall.needed(asyncio.run(firewall.listing()), openings)
-    commands = [f"    {rule}" for rule in rules]
-    if rules and not add:
+    if add:
+        asyncio.run(_open_firewall(env, openings))
+    elif rules := firewall.needed(asyncio.run(firewall.listing()), openings):
         print("\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:")
-        print(*commands, sep="\n")
+        print(*(f"    {rule}" for rule in rules), sep="\n")
         if not all(rule.persistent for rule in rules):
             print(_NOT_PERSISTENT)
         return False
-    if rules:
-        asyncio.run(firewall.add(env.etc, rules))
-        print("firewall rules added:", *commands, sep="\n", flush=True)
-    unit = firewall.boot_unit(env.etc) if add else ""
-    if unit and not systemd.is_running():
-        print(_NOT_PERSISTENT)
-    elif unit:
-        asyncio.run(systemd.install_units({systemd.FIREWALL_SERVICE: unit}))
-        asyncio.run(systemd.systemctl("enable", "--quiet", systemd.FIREWALL_SERVICE))
-        print(f"{systemd.FIREWALL_SERVICE} restores the added rules at each boot")
     return True
+
+
+async def _open_firewall(env: Environment, openings: "Sequence[Opening]") -> None:
+    from orchestrator.site import firewall, firewall_service, systemd
+
+    async with firewall_service.paused(env.etc):
+        added = [*await firewall.reopen(env.etc), *await firewall.move_behind_ufw_rules(env.etc)]
+        if rules := firewall.needed(await firewall.listing(), openings, ufw_folder=firewall.UFW):
+            await firewall.add(env.etc, rules)
+    if added := [*added, *rules]:
+        lines = (f"{rule}  # also in {rule.file}" if rule.file else rule for rule in added)
+        print("firewall rules added:", *lines, sep="\n    ", flush=True)
+    if firewall.has_volatile_rules(env.etc):
+        restored = f"{systemd.FIREWALL_SERVICE} restores the added rules after a boot or a reload of the firewall"
+        print(restored if systemd.is_running() else _NOT_PERSISTENT)

@@ -13,6 +13,8 @@ from orchestrator.cli.environment import CliError, Environment, Exit, environmen
 from orchestrator.cli.host_setup import as_root, exclusive
 
 STATE = tuple(Path(parent, name) for parent in ("/var/lib", "/run") for name in ("bgplb", "bgplb-orchestrator"))
+SUSPENDED = "suspended"
+"""The folder in which removing a package notes the units that were enabled (deploy/debian/functions.sh)."""
 
 
 def reset(
@@ -98,7 +100,7 @@ def _delete(env: Environment, has_etcd: bool, is_server: bool) -> None:
     from orchestrator.site.server import RECORDS, SITE_FILE
 
     folders, manifests, site = (
-        [*STATE, *[ETCD_DATA, ETCD_DATA.with_suffix(".prepare")] * has_etcd],
+        [*STATE, env.etc / SUSPENDED, *[ETCD_DATA, ETCD_DATA.with_suffix(".prepare")] * has_etcd],
         env.etc / MANIFESTS,
         (env.etc / SITE_FILE).parent,
     )

@@ -1,5 +1,6 @@
 """Finds the firewall rules that a new host lacks, adds them on request, and removes what it added."""
 
+import errno
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,20 +11,23 @@ from typing import Literal
 
 import msgspec
 
-from dataplane.errors import DataplaneError, KernelRefused
+from dataplane.errors import DataplaneError, KernelRefused, ProgramMissing
 from dataplane.host import atomic_file
 from dataplane.host.programs import run
 from dataplane.nft.advice import manager
-from dataplane.nft.firewall import Firewall, Packets
+from dataplane.nft.firewall import Drop, Firewall, Packets
 from dataplane.nft.listing import Chain
 from fsm.overlap import span
-from orchestrator.intent.groups import TUNNEL_RANGES
 
 ADDED = "firewall.json"
 """The file in the configuration directory that lists the added rules."""
+CLOSED = "firewall.closed.json"
+"""Takes the place of ADDED while the rules are withdrawn."""
 TUNNELS = "bgplb-"
-_TIMEOUT_S = 60.0
+UFW = Path("/etc/ufw")
+_TIMEOUT_S, _MOST_RULES = 60.0, 100
 _COMMENT = 'comment "added by bgplb"'
+_IPTABLES_COMMENT = "-m", "comment", "--comment", "added-by-bgplb"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +39,8 @@ class Opening:
     count: int = 1
     in_tunnel: bool = False
     version: int = 4
+    tunnel_range: str = ""
+    """The IPv4 sources of packets in a tunnel, if not the default range."""
 
     def ports(self, separator: str) -> str:
         """Format the port or range."""
@@ -51,14 +57,16 @@ class Rule:
     program: Literal["ufw", "firewall-cmd", "nft", "iptables", "ip6tables"]
     add: tuple[str, ...]
     undo: tuple[str, ...] = ()
+    file: str = ""
+    """A file in iptables-restore format that also gets the rule, so that the firewall loads it itself."""
 
     def __str__(self) -> str:
         return shlex.join((self.program, *self.add))
 
     @property
     def persistent(self) -> bool:
-        """Whether the rule survives a reboot."""
-        return self.program in ("ufw", "firewall-cmd")
+        """Whether the rule survives a reboot, and a reload of its firewall."""
+        return self.program in ("ufw", "firewall-cmd") or bool(self.file)
 
 
 _RELOAD = Rule("firewall-cmd", ("--reload",), ("--reload",))
@@ -70,23 +78,41 @@ async def listing(namespace: str | None = None) -> str:
     return await run("nft", *options, "list", "ruleset", namespace=namespace, deadline_s=_TIMEOUT_S, warnings=True)
 
 
-def needed(ruleset: str, openings: Sequence[Opening], *, forwarding: bool = True) -> list[Rule]:
-    """Return the commands that make each blocking chain accept `openings` and forward to and from the tunnels."""
+def needed(
+    ruleset: str, openings: Sequence[Opening], *, forwarding: bool = True, ufw_folder: Path | None = None
+) -> list[Rule]:
+    """Return the commands that make each blocking chain accept `openings` and forward to and from the tunnels.
+
+    With `ufw_folder`, ufw's forwarding rules go into its after.rules, where they follow every `ufw route` rule.
+    """
+    from orchestrator.intent.groups import TUNNEL_RANGES  # loads pydantic, which bgplb-firewall.service does not need
+
     firewall, rules, tunnel = Firewall(ruleset), list[Rule](), (f"{TUNNELS}0",)
     for base in firewall.chains:
         firewall.chains = (base,)
         for opening in openings:
             packets = Packets(opening.version, opening.protocol, dnat=False, public=True, not_via=TUNNELS)
             if opening.in_tunnel:
-                packets = replace(packets, iif=tunnel, saddr=span(TUNNEL_RANGES["ipv4"]), public=False)
+                packets = replace(
+                    packets, iif=tunnel, saddr=span(opening.tunnel_range or TUNNEL_RANGES["ipv4"]), public=False
+                )
             ports = range(opening.port, opening.port + opening.count)
-            if any(firewall.evaluate(replace(packets, dport=port), "input").blocked for port in ports):
-                rules += _allow_input(base, opening)
+            if drops := _drops(firewall, (replace(packets, dport=port) for port in ports), "input"):
+                rules += _allow_input(base, opening, _by_ufw_rule(drops))
         ways = ((tunnel, ()), ((), tunnel), (tunnel, tunnel)) if forwarding else ()
         forwarded = (Packets(version, "tcp", i, o, not_via=TUNNELS) for version in (4, 6) for i, o in ways)
-        if any(firewall.evaluate(packets, "forward").blocked for packets in forwarded):
-            rules += _allow_forwarding(base)
+        if drops := _drops(firewall, forwarded, "forward"):
+            rules += _allow_forwarding(base, _by_ufw_rule(drops), ufw_folder)
     return _with_reload(rules)
+
+
+def _drops(firewall: Firewall, classes: Iterable[Packets], hook: str) -> list[Drop]:
+    return [drop for packets in classes if (drop := firewall.evaluate(packets, hook).blocked)]
+
+
+def _by_ufw_rule(drops: Iterable[Drop]) -> bool:
+    """Whether an operator's ufw rule blocks, not the default policy. Only then must bgplb's rule come first."""
+    return any("-user-" in drop.chain.name for drop in drops)
 
 
 def _with_reload(rules: Iterable[Rule]) -> list[Rule]:
@@ -94,12 +120,12 @@ def _with_reload(rules: Iterable[Rule]) -> list[Rule]:
     return [*unique, _RELOAD] if any(rule.program == _RELOAD.program for rule in unique) else unique
 
 
-def _allow_input(base: Chain, opening: Opening) -> Iterator[Rule]:
+def _allow_input(base: Chain, opening: Opening, first: bool) -> Iterator[Rule]:
     protocol, inside = opening.protocol, opening.in_tunnel
     match manager(base):
         case "ufw":
             where = f"on {TUNNELS}+" if inside else ""
-            yield _ufw("", f"allow in {where} to any port {opening.ports(':')} proto {protocol}")
+            yield _ufw("", f"allow in {where} to any port {opening.ports(':')} proto {protocol}", first)
         case "firewalld" if inside:
             yield from _zone()
             yield _firewalld(f"--zone=bgplb --add-port={opening.ports('-')}/{protocol}")
@@ -112,11 +138,13 @@ def _allow_input(base: Chain, opening: Opening) -> Iterator[Rule]:
             yield _iptables(base, f"{base.name} {where} -p {protocol} --dport {opening.ports(':')}")
 
 
-def _allow_forwarding(base: Chain) -> Iterator[Rule]:
+def _allow_forwarding(base: Chain, first: bool, ufw_folder: Path | None) -> Iterator[Rule]:
     for way, ingress, egress in (("in", "bgplb", "ANY"), ("out", "ANY", "bgplb")):
         match manager(base):
+            case "ufw" if ufw_folder is not None and not first:
+                yield _ufw_after(ufw_folder, way, ipv6=base.family == "ip6")
             case "ufw":
-                yield _ufw("route", f"allow {way} on {TUNNELS}+")
+                yield _ufw("route", f"allow {way} on {TUNNELS}+", first)
             case "firewalld":
                 yield from _zone()
                 yield _firewalld(f"--new-policy=bgplb-{way}", f"--delete-policy=bgplb-{way}")
@@ -128,8 +156,15 @@ def _allow_forwarding(base: Chain) -> Iterator[Rule]:
                 yield _iptables(base, f"{'DOCKER-USER' if other == 'Docker' else base.name} -{way[0]} {TUNNELS}+")
 
 
-def _ufw(kind: str, rule: str) -> Rule:
-    return Rule("ufw", *(tuple(f"{kind} {verb} {rule}".split()) for verb in ("prepend", "delete")))
+def _ufw(kind: str, rule: str, first: bool) -> Rule:
+    add, undo = (tuple(f"{kind} {verb} {rule}".split()) for verb in ("prepend" if first else "", "delete"))
+    return Rule("ufw", add, undo)
+
+
+def _ufw_after(folder: Path, way: str, *, ipv6: bool) -> Rule:
+    six = "6" if ipv6 else ""
+    rule = f"ufw{six}-after-forward", f"-{way[0]}", f"{TUNNELS}+", *_IPTABLES_COMMENT, "-j", "ACCEPT"
+    return Rule("ip6tables" if ipv6 else "iptables", ("-A", *rule), ("-D", *rule), str(folder / f"after{six}.rules"))
 
 
 def _firewalld(add: str, undo: str = "") -> Rule:
@@ -147,29 +182,114 @@ def _nft(base: Chain, match: str) -> Rule:
 
 
 def _iptables(base: Chain, rule: str) -> Rule:
-    add, undo = (("-t", base.table, verb, *rule.split(), "-j", "ACCEPT") for verb in ("-I", "-D"))
+    add, undo = (("-t", base.table, verb, *rule.split(), *_IPTABLES_COMMENT, "-j", "ACCEPT") for verb in ("-I", "-D"))
     return Rule("iptables" if base.family == "ip" else "ip6tables", add, undo)
 
 
-def _added(etc: Path) -> list[Rule]:
+def _added(etc: Path, name: str = ADDED) -> list[Rule]:
     with suppress(FileNotFoundError, msgspec.DecodeError):
-        return msgspec.json.decode(atomic_file.read(etc / ADDED), type=list[Rule])
+        return msgspec.json.decode(atomic_file.read(etc / name), type=list[Rule])
     return []
+
+
+def _save(etc: Path, rules: Iterable[Rule], name: str = ADDED) -> None:
+    atomic_file.write(etc / name, msgspec.json.encode(list(dict.fromkeys(rules))))
+
+
+def has_volatile_rules(etc: Path) -> bool:
+    """Return whether a reboot or a reload of the firewall clears any of the added rules."""
+    return not all(rule.persistent for rule in _added(etc))
 
 
 async def add(etc: Path, rules: Sequence[Rule], namespace: str | None = None) -> None:
     """Add firewall rules, first saving them in `etc` for later removal. Raises DataplaneError and OSError."""
-    atomic_file.write(etc / ADDED, msgspec.json.encode(list(dict.fromkeys((*_added(etc), *rules)))))
+    _save(etc, (*_added(etc), *rules))
     for rule in rules:
-        try:
+        await _add(rule, namespace)
+
+
+async def _add(rule: Rule, namespace: str | None) -> None:
+    if rule.file:
+        _edit_file(rule, present=True)
+    if rule.program in ("nft", "iptables", "ip6tables") and not await _is_missing(rule, namespace):
+        return
+    try:
+        await run(rule.program, *rule.add, namespace=namespace, deadline_s=_TIMEOUT_S)
+    except KernelRefused as error:
+        if "NAME_CONFLICT" not in str(error):  # firewalld has the zone or policy already
+            raise
+
+
+def _edit_file(rule: Rule, *, present: bool) -> None:
+    """Put the rule at the end of the filter table in its file, or take it out. Raises OSError."""
+    path, line = Path(rule.file).resolve(), " ".join(rule.add).encode() + b"\n"
+    before, status = path.read_bytes(), path.stat()
+    if present == (line in before):
+        return
+    after = before.replace(line, b"")
+    if present:
+        if (table := re.search(rb"(?ms)^\*filter\b.*?^(?=COMMIT)", before)) is None:
+            raise OSError(errno.EINVAL, "has no filter table that ends with COMMIT", rule.file)
+        after = before[: table.end()] + line + before[table.end() :]
+    atomic_file.write(path, after, mode=status.st_mode & 0o777, owner=(status.st_uid, status.st_gid))
+
+
+async def _is_missing(rule: Rule, namespace: str | None) -> bool:
+    """Whether the chain of an nft or iptables rule exists and lacks it. A firewall that is not loaded needs no rule."""
+    check = tuple("-C" if word == "-D" else word for word in rule.undo)
+    if rule.program == "nft":
+        chain = rule.undo
+    else:
+        table = check[1] if check[0] == "-t" else "filter"
+        chain = "ip" if rule.program == "iptables" else "ip6", table, check[check.index("-C") + 1]
+    try:
+        listed = await run("nft", "list", "chain", *chain, namespace=namespace, deadline_s=_TIMEOUT_S)
+    except KernelRefused:
+        return False
+    if listed.count("bgplb") > _MOST_RULES:  # a rule that is listed in another spelling must not be added for ever
+        return False
+    if rule.program == "nft":
+        return rule.add[0].removeprefix(f"insert rule {' '.join(chain)} ") not in map(str.strip, listed.splitlines())
+    try:
+        await run(rule.program, *check, namespace=namespace, deadline_s=_TIMEOUT_S)
+    except KernelRefused:
+        return True
+    return False
+
+
+async def restore(etc: Path, namespace: str | None = None) -> list[Rule]:
+    """Add those of the saved rules that the firewall has lost, and return them. Raises DataplaneError and OSError."""
+    restored = []
+    for rule in _added(etc):
+        if not rule.persistent and await _is_missing(rule, namespace):
             await run(rule.program, *rule.add, namespace=namespace, deadline_s=_TIMEOUT_S)
-        except KernelRefused as error:
-            if "NAME_CONFLICT" not in str(error):  # firewalld has the zone or policy already
-                raise
+            restored.append(rule)
+    return restored
+
+
+async def move_behind_ufw_rules(etc: Path, ufw_folder: Path = UFW, namespace: str | None = None) -> list[Rule]:
+    """Replace the added `ufw route` rules with rules in after.rules, and return those. Raises as `add` does.
+
+    The new rules are in place before the old ones go, so no packet is dropped.
+    """
+    old = [rule for rule in _added(etc) if rule.program == "ufw" and rule.add[0] == "route"]
+    ruleset = await listing(namespace) if old else ""
+    without = re.sub(rf'(?m)^\s*[io]ifname "{TUNNELS}\*" counter accept.*\n', "", ruleset)
+    new = [rule for rule in needed(without, (), ufw_folder=ufw_folder) if rule.file or rule.program == "ufw"]
+    if not new or not all(rule.file for rule in new):  # an operator's rule would block everything
+        return []
+    await add(etc, new, namespace)
+    for rule in old:
+        await run(rule.program, *rule.undo, namespace=namespace, deadline_s=_TIMEOUT_S)
+    _save(etc, (rule for rule in _added(etc) if rule not in old))
+    return new
 
 
 def boot_unit(etc: Path) -> str:
-    """Return a systemd unit that restores the added rules which a reboot clears, or "" if there are none."""
+    """Return a systemd unit that restores the added rules which a reboot clears, or "" if there are none.
+
+    It is for hosts without bgplb-firewall.service, and acts only at boot.
+    """
     commands = "".join(f"ExecStart=-{rule}\n" for rule in _added(etc) if not rule.persistent)
     if not commands:
         return ""
@@ -189,16 +309,45 @@ WantedBy=multi-user.target
 
 async def remove_added(etc: Path, namespace: str | None = None) -> list[str]:
     """Remove the rules that `add` has added, and return the errors. Rules that a reboot has cleared are no error."""
-    errors = []
-    for rule in _with_reload(reversed(_added(etc))):
+    errors = await close(etc, namespace)
+    (etc / CLOSED).unlink(missing_ok=True)
+    return errors
+
+
+async def close(etc: Path, namespace: str | None = None) -> list[str]:
+    """Like `remove_added`, but keep a list of the rules for `reopen`."""
+    errors, rules = [], _added(etc)
+    if rules:
+        _save(etc, (*_added(etc, CLOSED), *rules), CLOSED)
+    for rule in _with_reload(reversed(rules)):
         try:
-            if rule.program == "nft":
-                chain = await run("nft", "--handle", "list", "chain", *rule.undo, namespace=namespace)
-                for handle in re.findall(rf"{_COMMENT} # handle (\d+)", chain):
-                    await run("nft", "delete", "rule", *rule.undo, "handle", handle, namespace=namespace)
-            elif rule.undo:
-                await run(rule.program, *rule.undo, namespace=namespace, deadline_s=_TIMEOUT_S)
-        except DataplaneError as error:
-            errors += [str(error)] if rule.persistent else []
+            await _remove(rule, namespace)
+        except (ProgramMissing, FileNotFoundError):
+            pass  # the firewall was uninstalled
+        except (DataplaneError, OSError) as error:
+            errors.append(str(error))
     (etc / ADDED).unlink(missing_ok=True)
     return errors
+
+
+async def _remove(rule: Rule, namespace: str | None) -> None:
+    if rule.file:
+        _edit_file(rule, present=False)
+    try:
+        if rule.program == "nft":
+            chain = await run("nft", "--handle", "list", "chain", *rule.undo, namespace=namespace)
+            for handle in re.findall(rf"{_COMMENT} # handle (\d+)", chain):
+                await run("nft", "delete", "rule", *rule.undo, "handle", handle, namespace=namespace)
+        elif rule.undo:
+            await run(rule.program, *rule.undo, namespace=namespace, deadline_s=_TIMEOUT_S)
+    except KernelRefused:
+        if rule.program in ("ufw", "firewall-cmd"):
+            raise
+
+
+async def reopen(etc: Path, namespace: str | None = None) -> list[Rule]:
+    """Add the rules that `close` has removed, and return them. Raises as `add` does."""
+    if rules := _with_reload(_added(etc, CLOSED)):
+        await add(etc, rules, namespace)
+    (etc / CLOSED).unlink(missing_ok=True)
+    return rules

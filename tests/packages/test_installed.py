@@ -71,7 +71,7 @@ def before(machine: SystemdMachine) -> set[str]:
 def test_installing_starts_and_enables_nothing(machine: SystemdMachine, before: set[str]) -> None:
     machine.type("apt-get install ./*.deb", "/root/older")
     units = machine.run("systemctl", "list-unit-files", "--no-legend", "bgplb*").split("\n")[:-1]
-    assert len(units) == 8
+    assert len(units) == 9
     assert {line.split()[1] for line in units} == {"disabled", "static"}
     assert machine.run("systemctl", "list-units", "--all", "--no-legend", "bgplb*") == ""
     machine.run("systemd-analyze", "verify", "--man=no", *(line.split()[0] for line in units))

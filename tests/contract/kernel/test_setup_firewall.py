@@ -1,13 +1,20 @@
 """The rules of `--open-firewall` let clients through a real firewall, and `reset` removes exactly those."""
 
+import asyncio
+import shlex
 import shutil
+from dataclasses import replace
 from functools import partial
 
+import msgspec
 import pytest
 
 from dataplane.nft.firewall import redirected_port
-from orchestrator.site import firewall
+from dataplane.nft.ufw import shadowed_rules
+from orchestrator.daemon.clock import BootClock
+from orchestrator.site import firewall, firewall_service
 from orchestrator.site.firewall import BFD, BGP, Opening
+from tests.contract.kernel.conftest import eventually, inside
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.contract.kernel.test_ufw import DOCKER
 from tests.pinned import unavailable
@@ -39,6 +46,98 @@ async def test_rules_are_added_once_and_removed(make_namespace, tmp_path, kind):
         assert firewall.needed(await firewall.listing(edge), openings) == []
         assert await firewall.remove_added(tmp_path, edge) == []
         assert await firewall.listing(edge) == before
+
+
+@pytest.mark.parametrize("kind", FIREWALLS)
+async def test_rules_return_once_after_the_firewall_is_reloaded(make_namespace, tmp_path, kind):
+    if not shutil.which("iptables"):
+        unavailable("needs iptables")
+    openings, logged = (Opening("tcp", 7443), Opening("udp", 51820, 8), BGP, BFD), []
+    async with forward_path(make_namespace) as site:
+        edge = site.hosts["edge"]
+        site.run("edge", FIREWALLS[kind])
+        rules = firewall.needed(await firewall.listing(edge), openings)
+        await firewall.add(tmp_path, rules, edge)
+        assert await firewall.restore(tmp_path, edge) == []
+        site.run("edge", "nft flush ruleset; ip link delete docker0 2>/dev/null || true")
+        assert await firewall.restore(tmp_path, edge) == []
+        assert await firewall.listing(edge) == ""
+        watch = asyncio.create_task(firewall_service.watch(tmp_path, BootClock(), logged.append, edge))
+        try:
+            await asyncio.sleep(0.3)
+            site.run("edge", FIREWALLS[kind])
+            await eventually(lambda: logged, "the rules are restored")
+        finally:
+            watch.cancel()
+        assert logged == [f"restored: {rule}" for rule in rules]
+        assert firewall.needed(await firewall.listing(edge), openings) == []
+        assert await firewall.close(tmp_path, edge) == []
+        assert await firewall.restore(tmp_path, edge) == []
+        assert firewall.needed(await firewall.listing(edge), openings) == rules
+        assert await firewall.reopen(tmp_path, edge) == rules
+        assert firewall.needed(await firewall.listing(edge), openings) == []
+
+
+async def test_a_rule_for_private_sources_does_not_cover_another_tunnel_range(namespace):
+    chain = "type filter hook input priority 0; policy drop; ip saddr 10.0.0.0/8 accept;"
+    inside(namespace, "nft", f"table inet own {{ chain in {{ {chain} }}; }}")
+    ruleset = await firewall.listing(namespace)
+    assert firewall.needed(ruleset, [BFD]) == []
+    assert len(firewall.needed(ruleset, [replace(BFD, tunnel_range="172.29.0.0/16")])) == 1
+
+
+async def test_an_operators_equal_rule_is_not_removed(namespace, tmp_path):
+    if not shutil.which("iptables"):
+        unavailable("needs iptables")
+    inside(namespace, "iptables", "-P", "INPUT", "DROP")
+    await firewall.add(tmp_path, firewall.needed(await firewall.listing(namespace), [Opening("tcp", 7443)]), namespace)
+    inside(namespace, "sh", "-c", "iptables -F; iptables -A INPUT -p tcp --dport 7443 -j ACCEPT")
+    assert await firewall.remove_added(tmp_path, namespace) == []
+    assert "--dport 7443" in inside(namespace, "iptables", "-S").stdout
+
+
+async def test_a_later_ufw_route_deny_takes_effect(make_namespace, tmp_path, monkeypatch):
+    if not shutil.which("ufw"):
+        unavailable("needs ufw")
+    settings = shutil.copytree("/etc/ufw", tmp_path / "ufw")
+    (settings / "sysctl.conf").write_text("")
+    async with forward_path(make_namespace) as site:
+        edge, stock = site.hosts["edge"], (settings / "after.rules").read_text()
+
+        def confined(script):
+            mounts = f"mount --bind {settings} /etc/ufw; mount -t tmpfs none /run"
+            site.run("edge", f"unshare --mount sh -ec {shlex.quote(f'{mounts}; {script}')}")
+
+        confined("ufw --force enable")
+        await firewall.add(tmp_path, firewall.needed(await firewall.listing(edge), (), ufw_folder=settings), edge)
+        await site.served()
+        confined(f"ufw route deny to {SERVICES[0]}; ufw reload")
+        assert (site.connect(SERVICES[:1]), site.connect(SERVICES[1:2])) == (0, 1)
+        assert shadowed_rules(await firewall.listing(edge)) == []
+        assert await firewall.remove_added(tmp_path, edge) == []
+        assert (settings / "after.rules").read_text() == stock
+        assert "bgplb-" not in inside(edge, "iptables", "-S").stdout
+        confined("ufw route prepend allow out on bgplb-+")
+        (shadowed,) = shadowed_rules(await firewall.listing(edge))
+        assert SERVICES[0] in shadowed
+
+        old = firewall.Rule(
+            "ufw", ("route", "prepend", "allow", "out"), ("route", "delete", "allow", "out", "on", "bgplb-+")
+        )
+        (tmp_path / firewall.ADDED).write_bytes(msgspec.json.encode([old]))
+        real_run = firewall.run
+
+        async def run(program, *arguments, **options):
+            return (
+                confined(shlex.join((program, *arguments)))
+                if program == "ufw"
+                else await real_run(program, *arguments, **options)
+            )
+
+        monkeypatch.setattr(firewall, "run", run)
+        assert await firewall.move_behind_ufw_rules(tmp_path, settings, edge)
+        assert shadowed_rules(await firewall.listing(edge)) == []
+        assert (site.connect(SERVICES[:1]), site.connect(SERVICES[1:2])) == (0, 1)
 
 
 REDIRECTS = """iptables -t nat -N DOCKER

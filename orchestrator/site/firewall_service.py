@@ -1,0 +1,48 @@
+"""bgplb-firewall.service, which restores the added nftables and iptables rules, and its installation."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+from dataplane.errors import DataplaneError
+from dataplane.nft.handshakes import Handshakes
+from fsm.ports import Clock
+from orchestrator.site import firewall
+
+POLL_S, RETRY_S = 0.25, 5.0
+
+
+async def watch(etc: Path, clock: Clock, log: Callable[[str], None], namespace: str | None = None) -> None:
+    """Restore the added rules now and after each change of the rule set, whoever makes it. Runs until cancelled."""
+    checked, last_error = b"", ""
+    with closing(Handshakes(namespace)) as nft:
+        while True:
+            try:
+                if (generation := nft.generation()) != checked:
+                    for rule in await firewall.restore(etc, namespace):
+                        log(f"restored: {rule}")
+                    checked, last_error = generation, ""
+            except (DataplaneError, OSError) as error:
+                if str(error) != last_error:
+                    log(f"cannot restore the rules: {(last_error := str(error))}")
+                await clock.sleep(RETRY_S)
+            await clock.sleep(POLL_S)
+
+
+@asynccontextmanager
+async def paused(etc: Path) -> AsyncIterator[None]:
+    """Stop the service while the block changes rules. Afterwards it runs if, and only if, a rule needs it.
+
+    Raises DataplaneError and OSError.
+    """
+    from orchestrator.site import systemd  # not needed by `watch`, which stays in memory
+
+    unit = systemd.FIREWALL_SERVICE
+    if systemd.is_running() and firewall.has_volatile_rules(etc) and await systemd.loaded([unit]):
+        await systemd.systemctl("disable", "--quiet", "--now", unit)
+    try:
+        yield
+    finally:
+        if systemd.is_running() and firewall.has_volatile_rules(etc):
+            await systemd.install_units(await systemd.missing_units([unit]))
+            await systemd.systemctl("enable", "--quiet", "--now", unit)
