@@ -9,7 +9,7 @@ from prometheus_client.core import Metric
 
 from fsm.ports import Clock
 from orchestrator.agents.metrics import EdgeSource, NodeSource, edge_metrics, node_metrics
-from orchestrator.daemon.registry import common_metrics
+from orchestrator.daemon.registry import common_metrics, conntrack_metrics
 from orchestrator.leader.metrics import MeasuredInterpreter, ReplicaSource, replica_metrics
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
@@ -35,8 +35,8 @@ def families() -> dict[str, list[Metric]]:
     return {
         "Every daemon": list(common_metrics()),
         "Orchestrator": [*replica_metrics(ReplicaSource()), *registry.collect()],
-        "Edge agent": list(edge_metrics(EdgeSource())),
-        "Node agent": list(node_metrics(NodeSource())),
+        "Edge agent": [*edge_metrics(EdgeSource()), *conntrack_metrics()],
+        "Node agent": [*node_metrics(NodeSource()), *conntrack_metrics()],
     }
 
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from fsm.records.cluster import ClusterReport
+from fsm.records.host import HostWarning
 from fsm.records.orders import Plan
 from fsm.records.schema import SCHEMA
 from fsm.records.sync import SyncReport
@@ -43,6 +44,7 @@ class AgentRecord:
     schema: int = SCHEMA
     sync_certificate: str = ""
     """A gateway's TLS certificate for conntrack sync, DER in base64; empty from versions without TLS."""
+    warnings: tuple[HostWarning, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import GaugeMetricFamily, Metric
 
+from dataplane.host import usage
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.process import VERSION
 
@@ -45,3 +46,15 @@ def common_metrics(etcd: Etcd | None = None) -> Iterator[Metric]:
             if path is not None:
                 ends.add_metric([str(path)], first_end(path).timestamp())
     yield ends
+
+
+def conntrack_metrics() -> Iterator[Metric]:
+    """Yield the size and the limit of the host's conntrack table, without samples if it has none."""
+    entries = GaugeMetricFamily("bgplb_host_conntrack_entries", "Entries in the kernel's connection tracking table")
+    limit = GaugeMetricFamily(
+        "bgplb_host_conntrack_limit", "nf_conntrack_max: new connections are dropped at this size"
+    )
+    if (table := usage.conntrack()) is not None:
+        entries.add_metric([], table.entries)
+        limit.add_metric([], table.limit)
+    yield from (entries, limit)

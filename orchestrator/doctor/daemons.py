@@ -13,6 +13,7 @@ from orchestrator.daemon.clock import wall_ms
 from orchestrator.daemon.process import VERSION
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.doctor.network import path_faults, tunnel_advice
+from orchestrator.status.host_warnings import warning_text
 
 CURES = {
     "tunnel-known": "check that an EdgeGateway selects this gateway, and that 'bgplb status' on the edge lists it",
@@ -74,7 +75,8 @@ async def check_daemon(role: str, config: Root) -> list[Finding]:
 
 
 def _problems(role: str, status: Any) -> Iterator[Finding]:
-    for problem in status.get("problems", []):
+    warnings = {warning_text(each) for each in status.get("warnings", ())}  # doctor checks the host itself
+    for problem in (each for each in status.get("problems", []) if each not in warnings):
         yield fail(role, problem, f"journalctl -u bgplb-{role} shows more")
 
 

@@ -9,6 +9,7 @@ from fsm.listing import few
 from orchestrator.doctor.files import SOON_DAYS
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 from orchestrator.doctor.network import path_faults
+from orchestrator.status.host_warnings import warning_text
 from orchestrator.status.units import count
 from orchestrator.status.verdict import Layer, Reason, ranked_reasons
 from orchestrator.store.election import ROLE
@@ -50,10 +51,13 @@ def check_others(found: Json, now_ms: int) -> Iterator[Finding]:
     faults = list(path_faults(found))
     yield from faults
     shown = {f"{fault.part}: {fault.text}" for fault in faults}
+    for each in found.get("warnings", ()):
+        shown.add(warning_text(each))
+        yield (fail if each["urgent"] else warn)(each["host"], each["detail"], each["fix"])
     for reason in ranked_reasons(found) if verdict["reasons"] else ():
         if reason.text not in shown:
             yield fail("status", reason.text, _fix(reason))
-    yield from (ok("note", note) for note in verdict.get("notes", ()))
+    yield from (ok("note", note) for note in verdict.get("notes", ()) if note not in shown)
     agents = found.get("agents", [])  # absent in the status of older daemons
     for agent in agents:
         yield from _agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))

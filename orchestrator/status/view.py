@@ -34,6 +34,7 @@ from orchestrator.daemon.clock import iso
 from orchestrator.status.availability import Availability
 from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import leaving, summary
+from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
 from orchestrator.status.telemetry import add_telemetry
@@ -275,7 +276,7 @@ def status(
         all_problems.append(f"accepted, waiting for a leader: pool {few(waiting)}")
     if all_problems:
         found["problems"] = listed(all_problems)
-    return found
+    return add_host_warnings(found, ((name, agent.warnings) for (_, name), agent in sorted(known.agents.items())))
 
 
 def _unreadable_pools(items: Mapping[str, KeyValue], keys: Keys, pool: str | None = None) -> Json:

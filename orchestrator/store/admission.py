@@ -35,6 +35,7 @@ from fsm.records import (
     SyncReport,
 )
 from fsm.records.cluster import MAX_PODS, ClusterReport
+from fsm.records.host import MAX_WARNINGS, HostWarning
 from fsm.records.reports import DuplicateReport
 from fsm.records.telemetry import (
     MAX_POOLS,
@@ -253,7 +254,9 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "certificate_ends_ms": moment,
         "manifests": name,
         "sync_certificate": certificate,
+        "warnings": each(whole(HostWarning), MAX_WARNINGS),
     },
+    HostWarning: {"kind": name, "detail": text, "fix": text, "urgent": anything},
     DuplicateReport: {"hostname": name, "address": address},
     EdgeReport: {
         "instance": name,

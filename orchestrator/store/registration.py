@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from fsm.ports import Clock
 from fsm.records import AgentRecord
+from fsm.records.host import HostWarning
 from orchestrator.store.duplicates import is_renewed
 from orchestrator.store.generation import Recollection
 from orchestrator.store.keys import Keys
@@ -30,8 +31,8 @@ RECOGNISE_EVERY_S = 1.0
 """Interval at which a rejected store is checked again."""
 
 Log = Callable[..., None]
-Told = tuple[int, str, str]
-"""The registration fields that change at run time: certificate expiry, manifest digest and LAN address."""
+Told = tuple[int, str, str, tuple[HostWarning, ...]]
+"""The registration fields that change at run time: certificate expiry, warnings, manifest digest and LAN address."""
 
 
 class NameTaken(Exception):
@@ -59,13 +60,18 @@ class Registration:
         recollection: Recollection | None = None,
     ) -> None:
         self._store, self._keys, self._clock, self._session = store, keys, clock, session
-        self._role, self._name, self._describe, self.log = role, name, describe, log
+        self._role, self._name, self._record, self.log = role, name, describe, log
+        self.host_warnings: Callable[[], tuple[HostWarning, ...]] = tuple
+        """Returns the warnings that the registration carries."""
         self.recollection = recollection or Recollection(keys, keys.agent(role, name))
         self._revision = self._lease = 0
         """Revision and lease of the last registration written."""
-        self._mutable_fields: Told = (0, "", "")
+        self._mutable_fields: Told = (0, "", "", ())
         self.defers = False
         """Whether the next registration waits for the present one to end, which may be another host's."""
+
+    def _describe(self) -> AgentRecord:
+        return replace(self._record(), warnings=self.host_warnings())
 
     async def keep(self, on_return: Callable[[], None]) -> None:
         """Whenever the lease is lost, register under a new one and call `on_return`. Runs until cancelled."""
@@ -193,7 +199,7 @@ class Registration:
 
 
 def _mutable_fields(record: AgentRecord) -> Told:
-    return record.certificate_ends_ms, record.manifests, record.lan_address
+    return record.certificate_ends_ms, record.manifests, record.lan_address, record.warnings
 
 
 async def until_obeyed(registration: Registration, session: LeaseSession, store: Store, clock: Clock, log: Log) -> None:

@@ -1,11 +1,12 @@
 """An agent's read-only admin socket, used by `bgplb status` on hosts without access to etcd."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
+from fsm.records.host import HostWarning
 from fsm.records.telemetry import TrafficReport
 from orchestrator.agents import local_status
 from orchestrator.agents.edge.controller import PoolSteering
@@ -16,6 +17,7 @@ from orchestrator.agents.telemetry.tunnels import TunnelMonitor
 from orchestrator.config.sections import Agent
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.process import VERSION
+from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.store.records import decode
 
@@ -23,7 +25,12 @@ SILENT_S = 2.0
 """Report etcd as unresponsive after this long, which is several missed heartbeats."""
 
 
-def agent_socket(config: Agent, pools: PoolSteering | PoolAnswers, lacking: Callable[[], str]) -> AdminServer:
+def agent_socket(
+    config: Agent,
+    pools: PoolSteering | PoolAnswers,
+    lacking: Callable[[], str],
+    warnings: Callable[[], Sequence[HostWarning]] = tuple,
+) -> AdminServer:
     """Create the agent's admin socket server without starting it.
 
     It serves the agent's latest status reports, even those not written to etcd.
@@ -48,7 +55,8 @@ def agent_socket(config: Agent, pools: PoolSteering | PoolAnswers, lacking: Call
         tunnels = next((duty.latest for duty in agent.duties if isinstance(duty, TunnelMonitor)), {})
         report = agent.link.reports.last(agent.keys.traffic(agent.role, agent.name)) if agent.link is not None else None
         total = decode(report, TrafficReport).total if report else None
-        return await asyncio.to_thread(lambda: add_local_telemetry(built(), traffic, total, tunnels))
+        found = await asyncio.to_thread(lambda: add_local_telemetry(built(), traffic, total, tunnels))
+        return add_host_warnings(found, [(config.name, warnings())])
 
     async def dump(_request: Mapping[str, Any]) -> object:
         return local_status.dump(await asyncio.to_thread(build()))

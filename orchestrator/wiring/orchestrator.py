@@ -19,6 +19,7 @@ from orchestrator.daemon.admin import AdminServer, Command
 from orchestrator.daemon.admin_client import CommandRefused
 from orchestrator.daemon.clock import BootClock, wall_ms
 from orchestrator.daemon.hardening import make_folder
+from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import HttpServer
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, until_signalled
@@ -175,7 +176,14 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     store, keys, registry = open_store(config.etcd, clock), Keys(config.etcd.prefix), CollectorRegistry()
     interpreter = MeasuredInterpreter(store, keys, clock, registry)
     remembered = recollection(config.state_dir, keys, keys.meta)
-    supervisor = Lives(lambda: Replica(config, store, clock, instance.id, interpreter, remembered))
+    host = HostMonitor(config, wall_ms, store.status, forwards=False)
+
+    def new_replica() -> Replica:
+        replica = Replica(config, store, clock, instance.id, interpreter, remembered)
+        replica.registration.host_warnings = lambda: host.warnings
+        return replica
+
+    supervisor = Lives(new_replica)
     site = PageSwitch(config.http, folder and folder / page.FILE, supervisor.page, supervisor.ready, clock)
     notifier = None if folder is None else _notifier(config, folder, supervisor, store, clock)
     handlers: dict[str, Command] = {
@@ -203,6 +211,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
         await first_end(
             asyncio.create_task(_until_stopped(stop, notifier), name="signal"),
             asyncio.create_task(supervisor.run(), name="replica"),
+            asyncio.create_task(host.run(clock), name="host warnings"),
             *([asyncio.create_task(site.run(), name="page")] if folder is not None else []),
             *([asyncio.create_task(notifier.run(), name="notifier")] if notifier is not None else []),
         )

@@ -1,0 +1,42 @@
+"""Reads how full a host's connection tracking table and file systems are."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+NETFILTER = Path("/proc/sys/net/netfilter")
+
+
+class Conntrack(NamedTuple):
+    """The entries of this network namespace, and the number at which the kernel drops new connections."""
+
+    entries: int
+    limit: int
+
+
+class Disk(NamedTuple):
+    """A file system's device number, size, and what an unprivileged process may still use. 0 inodes means no limit."""
+
+    device: int
+    size_bytes: int
+    free_bytes: int
+    inodes: int
+    free_inodes: int
+
+
+def conntrack(folder: Path = NETFILTER) -> Conntrack | None:
+    """Return the usage of the conntrack table, or None if the module is not loaded or /proc/sys is hidden."""
+    with suppress(OSError, ValueError):
+        return Conntrack(*(int((folder / f"nf_conntrack_{name}").read_text()) for name in ("count", "max")))
+    return None
+
+
+def disk(path: Path) -> Disk | None:
+    """Return the usage of the file system of `path`, or of its nearest parent that this process can see."""
+    for each in (path, *path.parents):
+        with suppress(OSError):
+            found = os.statvfs(each)
+            size, free = found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize
+            return Disk(each.stat().st_dev, size, free, found.f_files, found.f_favail)
+    return None

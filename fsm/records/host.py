@@ -1,0 +1,18 @@
+"""What a daemon reports about its host, apart from forwarding."""
+
+from dataclasses import dataclass
+
+MAX_WARNINGS = 12
+
+
+@dataclass(frozen=True, slots=True)
+class HostWarning:
+    """Something on a host that will cause an outage unless an operator acts. Its text is constant while it lasts.
+
+    `kind` is certificate, renewal, conntrack, disk or etcd-quota. An `urgent` warning makes the status DEGRADED.
+    """
+
+    kind: str
+    detail: str
+    fix: str
+    urgent: bool = False

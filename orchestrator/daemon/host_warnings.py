@@ -1,0 +1,174 @@
+"""Watches what runs out on a host over the months: certificates, their renewal, conntrack entries, disk and quota.
+
+A change of a warning rewrites the daemon's registration and may notify the operator. So texts contain limits and dates
+but no current reading, and a warning ends only well below the level at which it began.
+"""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from dataplane.errors import DataplaneError
+from dataplane.host import usage
+from dataplane.host.programs import run
+from fsm.ports import Clock
+from fsm.records.host import MAX_WARNINGS, HostWarning
+from orchestrator.config.sections import Root
+from orchestrator.store.port import Status, StoreError
+
+EVERY_S, RENEWAL_EVERY_S = 10.0, 60.0
+SOON, IMMINENT = timedelta(days=30), timedelta(days=14)
+"""For short-lived certificates these shrink to a third and a sixth of the lifetime."""
+CONNTRACK, QUOTA = (0.75, 0.9), (0.7, 0.9)
+"""The used shares at which a warning begins, and at which it becomes urgent."""
+MARGIN = 0.8
+"""A level ends when the reading is back at this share of its threshold."""
+LOW_BYTES, CRITICAL_BYTES, LOW_INODES = 2**30, 256 * 2**20, 1000
+"""On small file systems these shrink to 10 % and 5 % of the size. etcd allocates its log in files of 64 MB."""
+DEFAULT_QUOTA_BYTES = 2 * 2**30
+ETCD_DEFAULTS = Path("/etc/default/etcd")
+
+
+class HostMonitor:
+    """Checks the host of one daemon. `etcd_status` asks the etcd member in use for its database size.
+
+    The folder of the daemon's certificate shows whether bgplb has set the host up, and runs its etcd and renewal.
+    """
+
+    def __init__(
+        self,
+        config: Root,
+        wall_ms: Callable[[], int],
+        etcd_status: Callable[[], Awaitable[Status]] | None = None,
+        *,
+        forwards: bool = True,
+    ) -> None:
+        self._config, self._wall_ms, self._etcd_status, self._forwards = config, wall_ms, etcd_status, forwards
+        self._etc = config.etcd.cert.parent if config.etcd.cert is not None else None
+        self._levels: dict[str, int] = {}
+        self._renewal: list[HostWarning] = []
+        self._quota: list[HostWarning] = []
+        self.warnings: tuple[HostWarning, ...] = ()
+        """The result of the last check, urgent warnings first."""
+        self._update()  # before the daemon registers, so that a restart does not clear a warning for a moment
+
+    async def run(self, clock: Clock) -> None:
+        """Keep `warnings` current until cancelled."""
+        renewal_due_s = clock.now() + RENEWAL_EVERY_S  # `bgplb init` starts the agent before the timer
+        while True:
+            if due := clock.now() >= renewal_due_s:
+                renewal_due_s = clock.now() + RENEWAL_EVERY_S
+            await self.check(renewal=due or bool(self._renewal))
+            await clock.sleep(EVERY_S)
+
+    async def check(self, *, renewal: bool = True) -> tuple[HostWarning, ...]:
+        """Check the host once. A reading that is unavailable gives no new warning."""
+        if renewal and self._forwards:  # an orchestrator's user may not query systemd
+            with suppress(DataplaneError):
+                self._renewal = await self._check_renewal()
+        with suppress(StoreError):
+            self._quota = await self._check_quota()
+        await asyncio.to_thread(self._update)
+        return self.warnings
+
+    def _update(self) -> None:
+        found = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
+        self.warnings = tuple(sorted(found, key=lambda each: not each.urgent)[:MAX_WARNINGS])
+
+    def _has(self, name: str) -> bool:
+        with suppress(OSError):
+            return self._etc is not None and (self._etc / name).exists()
+        return False
+
+    def _level(self, key: str, reading: float, thresholds: tuple[float, float]) -> int:
+        """Return how many of the rising `thresholds` the reading has passed, with hysteresis."""
+        before = self._levels.get(key, 0)
+        self._levels[key] = sum(reading >= each * (MARGIN if at < before else 1) for at, each in enumerate(thresholds))
+        return self._levels[key]
+
+    def _certificates(self) -> Iterator[HostWarning]:
+        etcd = self._config.etcd
+        paths = {path for path in (etcd.ca, etcd.cert) if path is not None}
+        if self._etc is not None and self._has("joined.json"):
+            paths.update(self._etc.glob("*.pem"))
+        for path in sorted(paths):
+            with suppress(OSError, ValueError):  # connecting reports an unusable file
+                yield from self._expiry(path)
+
+    def _expiry(self, path: Path) -> Iterator[HostWarning]:
+        from cryptography.x509 import load_pem_x509_certificates  # only when TLS is used
+
+        found, now = load_pem_x509_certificates(path.read_bytes()), datetime.fromtimestamp(self._wall_ms() / 1000, UTC)
+        is_ca = path == self._config.etcd.ca
+        # A bundle of CAs may keep an old one beside its successor.
+        certificate = max(found, key=lambda each: each.not_valid_after_utc) if is_ca else found[0]
+        end = certificate.not_valid_after_utc
+        lifetime = end - certificate.not_valid_before_utc
+        if end - now > min(SOON, lifetime / 3):
+            return
+        if is_ca:
+            fix = "a CA is not renewed: issue all certificates from a new one, or set the site up again"
+        elif self._renewal_units():
+            fix = "run 'bgplb renew' there; 'journalctl -u bgplb-renew' shows why the timer did not"
+        else:
+            fix = "issue a new one, as with 'bgplb pki renew', and copy it over the old one"
+        detail = f"the certificate {path} {'expires' if now < end else 'expired'} on {end:%Y-%m-%d}"
+        yield HostWarning("certificate", detail, fix, end - now <= min(IMMINENT, lifetime / 6))
+
+    def _renewal_units(self) -> tuple[str, ...]:
+        if self._has("join"):
+            return "bgplb-renew.timer", "bgplb-join.socket"
+        return ("bgplb-renew.timer",) if self._has("membership.yaml") else ()
+
+    async def _check_renewal(self) -> list[HostWarning]:
+        found = []
+        for unit in self._renewal_units():
+            states = (await run("systemctl", "show", "--value", "--property=ActiveState,UnitFileState", unit)).split()
+            if not {"active", "enabled"} <= set(states):
+                whose = "this host's" if unit.endswith(".timer") else "the gateways'"
+                detail = f"{unit} is off, so {whose} certificates are not renewed"
+                found.append(HostWarning("renewal", detail, f"systemctl enable --now {unit}"))
+        return found
+
+    def _conntrack(self) -> Iterator[HostWarning]:
+        table = usage.conntrack() if self._forwards else None
+        if table and table.limit and (level := self._level("conntrack", table.entries / table.limit, CONNTRACK)):
+            detail = f"the conntrack table is {'nearly full' if level > 1 else 'filling up'} ({table.limit} at most)"
+            fix = f"sysctl net.netfilter.nf_conntrack_max={table.limit * 4}, also in /etc/sysctl.d"
+            yield HostWarning("conntrack", detail, fix, level > 1)
+
+    def _etcd_setting(self, name: str) -> str:
+        """Return a setting of the etcd member that bgplb runs on this host, or "" if there is none."""
+        value = ""
+        for path in (ETCD_DEFAULTS, self._etc / "etcd.env") if self._etc and self._has("etcd.env") else ():
+            with suppress(OSError, ValueError):
+                value = [value, *re.findall(rf"(?m)^ETCD_{name}=[\"']?([^\"'\s]+)", path.read_text())][-1]
+        return value
+
+    def _disks(self) -> Iterator[HostWarning]:
+        seen = set()
+        for folder in filter(None, (self._etcd_setting("DATA_DIR"), str(self._config.state_dir))):
+            if (disk := usage.disk(Path(folder))) is None or not disk.size_bytes or disk.device in seen:
+                continue
+            seen.add(disk.device)
+            limits = min(LOW_BYTES, disk.size_bytes / 10), min(CRITICAL_BYTES, disk.size_bytes / 20)
+            if level := self._level(folder, 1 / max(disk.free_bytes, 1), (1 / limits[0], 1 / limits[1])):
+                detail = f"the disk of {folder} is {'nearly full' if level > 1 else 'filling up'}"
+                yield HostWarning("disk", detail, "free up space, as with 'journalctl --vacuum-size=100M'", level > 1)
+            few = min(LOW_INODES, disk.inodes / 20)
+            if few and self._level(f"inodes {folder}", few / max(disk.free_inodes, 1), (1, 1)):
+                yield HostWarning("disk", f"the disk of {folder} is running out of inodes", "delete small files", True)
+
+    async def _check_quota(self) -> list[HostWarning]:
+        if self._etcd_status is None or not self._has("etcd.env"):
+            return []
+        configured = self._etcd_setting("QUOTA_BACKEND_BYTES")
+        quota = (int(configured) if configured.isdecimal() else 0) or DEFAULT_QUOTA_BYTES
+        if not (level := self._level("quota", (await self._etcd_status()).db_size_bytes / quota, QUOTA)):
+            return []
+        detail = f"etcd's database {'has nearly reached' if level > 1 else 'is approaching'} its {quota >> 20} MB quota"
+        fix = f"run 'etcdctl defrag', or raise ETCD_QUOTA_BACKEND_BYTES in {ETCD_DEFAULTS} and restart etcd"
+        return [HostWarning("etcd-quota", detail, fix, level > 1)]
