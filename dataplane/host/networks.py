@@ -10,6 +10,8 @@ from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.overlap import meet, span
 
 _TABLE_LOCAL = 255
+_CONFIGURED = 3, 4, 9, 16
+"""The route protocols boot, static, ra and dhcp."""
 _SHORTEST = {4: 8, 6: 16}
 """Shorter routes lead to the internet: the default route, and the halves into which VPN clients split it."""
 
@@ -55,16 +57,24 @@ def _routable(prefix: str) -> bool:
     return not (network.is_loopback or network.is_link_local or network.is_multicast)
 
 
-def host_networks(namespace: str | None = None, *, routes: bool = True) -> list[HostNetwork]:
+def host_networks(namespace: str | None = None, *, routes: bool = True, learned: bool = True) -> list[HostNetwork]:
     """Read a host's `foreign_networks`, from every routing table that a policy rule uses. Raises KernelError.
 
-    With `routes` False only addresses are read, which stays fast on a router with a full BGP table.
+    With `routes` False only addresses are read, and with `learned` False no routes of routing protocols. Both stay
+    fast on a router with a full BGP table.
     """
     with closing(RtnetlinkReader(namespace)) as reader:
         links = reader.read_links()
         tables = {TABLE_MAIN, *(rule.table for rule in reader.read_rules())} - {0, _TABLE_LOCAL} if routes else ()
-        found = [route for table in tables for route in reader.read(table)]
+        protocols = (0,) if learned else _CONFIGURED
+        found = [route for table in tables for protocol in protocols for route in reader.read(table, protocol)]
         return foreign_networks(links.values(), reader.read_addresses(links), found)
+
+
+def routers(namespace: str | None = None) -> set[str]:
+    """Return the next hops of the configured routes in the main table, also of default routes. Raises KernelError."""
+    with closing(RtnetlinkReader(namespace)) as reader:
+        return {route.via for protocol in _CONFIGURED for route in reader.read(TABLE_MAIN, protocol) if route.via}
 
 
 def overlapping(prefix: str, networks: Iterable[HostNetwork]) -> list[HostNetwork]:

@@ -69,6 +69,8 @@ class Shell:
         """The latest precondition results of all controllers."""
         self.standby_query = ""
         """Published in a gateway's report, to ask the leader whether it counts as a standby."""
+        self.tunnel_guard: Callable[[AgentBase], tuple[AgentBase, dict[str, str]]] = lambda base: (base, {})
+        """Removes the tunnels that would harm the host's own networks. Set it before creating the controllers."""
         self.link: AgentLink | None = None
         self.reconciler = Reconciler(kernel, self.turn, self.wanted, log)
         self.groups = Groups(log)
@@ -114,7 +116,8 @@ class Shell:
     def sound(self, told: AgentBase, before: AgentBase, device: Callable[[Tunnel], str]) -> AgentBase:
         """Return the valid part of the tunnel config `told` and report the rest as problems. See `sound_base`."""
         base, faults = sound_base(told, before, device)
-        self.problems.exactly(SET_ASIDE, faults)
+        base, harmful = self.tunnel_guard(base)
+        self.problems.exactly(SET_ASIDE, faults | harmful)
         return base
 
     def tell(self, value: object | None, type_: str = "", name: str = "") -> None:

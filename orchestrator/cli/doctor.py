@@ -160,7 +160,7 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> "AsyncIterat
     """
     from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
     from orchestrator.config.sections import Root
-    from orchestrator.doctor import etcd_exposure, files, host, network, store
+    from orchestrator.doctor import conflicts, etcd_exposure, files, host, network, store
     from orchestrator.doctor.finding import Word, fail
 
     configurations, findings = files.read_configurations(env.etc)
@@ -170,6 +170,7 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> "AsyncIterat
     yield findings
     yield host.check_clock()
     checked = list[object]()
+    health: list[Finding] = []
     for role, config in configurations.items():
         login = list(files.check_login(role, config, env.wall_ms()))
         yield login
@@ -186,6 +187,9 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> "AsyncIterat
         if isinstance(config, Root):
             async for part in _check_daemon(role, config):
                 yield part
+            reachable = not any(each.word in (Word.FAIL, Word.SKIPPED) for each in (*login, *health))
+            open_store = env.open_store if reachable else None
+            yield await conflicts.check_headroom(config, open_store, env.clock, env.wall_ms)
     orchestrator = configurations.get("orchestrator")
     cluster = orchestrator.kubernetes if isinstance(orchestrator, OrchestratorConfig) else None
     if kubeconfig is not None or cluster is not None:
@@ -195,7 +199,7 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> "AsyncIterat
 async def _check_daemon(role: str, config: "Root") -> "AsyncIterator[Iterable[Finding]]":
     from orchestrator.config.node_agent import NodeAgentConfig
     from orchestrator.config.sections import Agent
-    from orchestrator.doctor import daemons, host, network
+    from orchestrator.doctor import conflicts, daemons, host, network
     from orchestrator.doctor.notifications import check_notifications
 
     yield host.check_disk(config)
@@ -204,6 +208,8 @@ async def _check_daemon(role: str, config: "Root") -> "AsyncIterator[Iterable[Fi
         yield await daemons.check_bird(config)
         yield network.check_networkd()
         yield await network.check_unreadable_rules(config)
+        yield await conflicts.check_ufw_order()
+        yield conflicts.check_conflicts(config)
     if isinstance(config, NodeAgentConfig):
         yield await host.check_gateway(config)
     yield await daemons.check_daemon(role, config)

@@ -7,6 +7,7 @@ import pwd
 import shutil
 import socket
 from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Annotated
 
@@ -108,7 +109,8 @@ def _prepare_first_run(
 
     host_setup.require_unconfigured(env)
     join = Join(host=host.name, port=port or JOIN_PORT, kubernetes=kubernetes)
-    return site_text(host, join), asyncio.run(check_host(env, join.port, kubernetes))
+    units = asyncio.run(check_host(env, join.port, kubernetes))
+    return site_text(host, join.model_copy(update={"tunnel_port": host_setup.plan_server()})), units
 
 
 def _prepare_repeat(env: Environment, server: "Server") -> dict[str, str]:
@@ -195,6 +197,7 @@ def set_up(
     """
     from dataplane.host import atomic_file
     from orchestrator.site import systemd
+    from orchestrator.site.address_plan import new_tunnel
     from orchestrator.site.gateway_lists import valid_manifests
     from orchestrator.site.generate import read
     from orchestrator.site.join.registry import Registry
@@ -209,7 +212,7 @@ def set_up(
     if not (
         server.kubernetes or group.exists() or (records.exists() and valid_manifests(server.manifests).edge_gateways)
     ):
-        atomic_file.write(group, group_text(server).encode(), mode=0o644)
+        atomic_file.write(group, group_text(server, new_tunnel(server.tunnel_port)).encode(), mode=0o644)
     records.mkdir(mode=0o700, exist_ok=True)
     for path in (records, *records.iterdir()):
         os.chown(path, *pwd.getpwnam(systemd.JOIN_USER)[2:4], follow_symlinks=False)
@@ -270,7 +273,7 @@ async def _start_endpoint(env: Environment, server: "Server") -> None:
 
 
 def firewall_openings(env: Environment, server: "Server") -> "list[Opening]":
-    from orchestrator.intent.groups import TunnelSettings
+    from orchestrator.site.address_plan import new_tunnel
     from orchestrator.site.etcd.settings import CLIENT_PORT
     from orchestrator.site.firewall import BFD, BGP, Opening
     from orchestrator.site.gateway_lists import valid_manifests
@@ -279,13 +282,16 @@ def firewall_openings(env: Environment, server: "Server") -> "list[Opening]":
 
     if server.kubernetes:
         cluster = Registry(env.etc / RECORDS).read().cluster
-        groups = [(TunnelSettings().port_base, len(cluster.nodes) if cluster else 0)]
+        inside = new_tunnel(server.tunnel_port).get("ipv4", "")
+        groups = [(server.tunnel_port, len(cluster.nodes) if cluster else 0)]
     else:
         listed = valid_manifests(server.manifests).edge_gateways
         groups = [(group.port_base, len(group.gateways)) for group in listed if group.name == server.group]
+        inside = next((group.tunnel_ipv4 for group in listed if group.name == server.group), "")
     version = ip_address(server.address).version
     tunnels = [
         Opening("udp", first, (gateways // GATEWAY_PORTS + 1) * GATEWAY_PORTS, version=version)
         for first, gateways in groups
     ]
-    return [*(Opening("tcp", port, version=version) for port in (server.port, CLIENT_PORT)), *tunnels, BGP, BFD]
+    routing = (replace(each, tunnel_range=inside) for each in (BGP, BFD))
+    return [*(Opening("tcp", port, version=version) for port in (server.port, CLIENT_PORT)), *tunnels, *routing]

@@ -61,7 +61,7 @@ def join(
         client, secret = _parse(server, token)
         address = lan_address and unicast("--lan-address", lan_address, local=True)
         pinged = tuple(unicast("--target", each) for each in targets or ())
-        member, server_ip = asyncio.run(_check_with_server(env, client, secret, name))
+        member, server_ip, tunnel_range = asyncio.run(_check_with_server(env, client, secret, name))
         lan = _lan(env, server_ip, address, pinged)
         preflight.check_programs()
         units = (*UNITS["node-agent"], systemd.RENEW_TIMER)
@@ -70,7 +70,8 @@ def join(
             restart = _enrol(env, member, secret, lan)
             print(f"{member.name}: LAN address {lan.address}, ping targets {', '.join(lan.targets) or 'none'}")
             asyncio.run(systemd.install_units(unit_files))
-            passable = host_setup.check_firewall(env, [firewall.BFD], add=open_firewall)
+            bfd = replace(firewall.BFD, tunnel_range=tunnel_range)
+            passable = host_setup.check_firewall(env, [bfd], add=open_firewall)
             site_join.start_units(env, units, restart)
         if not passable:
             text = f"{member.name} has joined {client}, but carries no traffic until you add the firewall rules above"
@@ -104,11 +105,13 @@ def _parse(server: str, token: str | None) -> "tuple[Client, Token | None]":
 
 async def _check_with_server(
     env: Environment, client: "Client", token: "Token | None", name: str | None
-) -> "tuple[Membership, str]":
+) -> "tuple[Membership, str, str]":
     """Check the CA, the token, the name and the path to etcd without changing anything on either host.
 
-    Returns this host's identity, which is new unless it has joined before, and the server's IP address.
+    Returns this host's identity, which is new unless it has joined before, the server's IP address, and the IPv4 tunnel
+    range if the server tells it.
     """
+    from fsm.overlap import aggregate
     from orchestrator.cli.token import ca_pin
     from orchestrator.kube.identity import new_key
     from orchestrator.site.description import Decider
@@ -127,11 +130,41 @@ async def _check_with_server(
         host_setup.require_unconfigured(env)
         name, server_ip = host_setup.host_name(name), await connect(client.host, client.port)
         member = Membership(client, name, await client.fetch_ca(token.pin), new_key().decode())
-    hosts = [Decider.model_validate(each) for each in (await member.request(token, dry_run=True)).orchestrators]
+    reply = await member.request(token, dry_run=True, avoid=_in_the_way())
+    try:
+        aggregate(reply.ranges.values())
+    except ValueError:
+        raise CliError(Exit.REFUSED, "the server's tunnel ranges are not IP prefixes") from None
+    if not (env.etc / "node-agent.yaml").exists():
+        _refuse_conflicts(reply.ranges)
+    hosts = [Decider.model_validate(each) for each in reply.orchestrators]
     results = await asyncio.gather(*(connect(each.public, CLIENT_PORT) for each in hosts), return_exceptions=True)
     if len(errors := [each for each in results if isinstance(each, BaseException)]) == len(hosts):
         raise errors[0]
-    return member, server_ip
+    return member, server_ip, reply.ranges.get("ipv4", "")
+
+
+def _in_the_way() -> list[str]:
+    """Return the possible tunnel and probe ranges that this host's networks overlap."""
+    from dataplane.host.networks import host_networks
+    from orchestrator.site.address_plan import in_the_way
+
+    return in_the_way(host_networks())
+
+
+def _refuse_conflicts(ranges: dict[str, str]) -> None:
+    """Raise CliError if this host uses a part of the site's `ranges`, or anything else that a gateway needs."""
+    from dataplane.host.networks import host_networks
+    from orchestrator.agents import host_conflicts
+    from orchestrator.site.address_plan import overlaps
+
+    if found := list(overlaps(ranges, host_networks())):
+        fix = "set a free range under spec.tunnel in the server's manifests/gateways.yaml, and run this again"
+        raise CliError(Exit.REFUSED, f"{'; '.join(found)} of this host. Nothing was changed: {fix}")
+    if found := [*host_conflicts.routing_port_conflicts(edge=False), *host_conflicts.responder_conflicts()]:
+        raise CliError(Exit.REFUSED, f"{'; '.join(found)}. Nothing was changed: free that, and run this again")
+    for text in host_conflicts.session_port_conflicts():
+        print(f"warning: {text}")
 
 
 def _lan(env: Environment, server_ip: str, address: str | None, targets: tuple[str, ...]) -> "Lan":
@@ -171,7 +204,7 @@ def _enrol(env: Environment, member: "Membership", token: "Token | None", lan: "
     elif saved.key != member.key:
         raise CliError(Exit.REFUSED, "another 'bgplb join' ran on this host at the same time; run this again")
     try:
-        reply = asyncio.run(member.request(token))
+        reply = asyncio.run(member.request(token, avoid=_in_the_way()))
     except Denied:
         if saved is None:
             install.uninstall(env.etc)

@@ -136,8 +136,10 @@ def install_and_start(env: Environment, machine: "Machine", fill_etcd: Callable[
 def install_files(env: Environment, machine: "Machine", files: "Mapping[str, File]") -> tuple[str, ...]:
     """Install a host's files and return the services that need a restart. Raises CliError."""
     from orchestrator.site.install import Foreign, carry_out, compare
+    from orchestrator.site.local_settings import with_local_settings
 
     try:
+        files, choices = with_local_settings(env.etc, files)
         change = compare(env.etc, machine.name, files)
         if "etcd" in change.record.restart:
             check_restart(env, machine)
@@ -149,6 +151,8 @@ def install_files(env: Environment, machine: "Machine", files: "Mapping[str, Fil
         raise CliError(
             Exit.CHECK_FAILED, f"{error.filename}: {error.strerror}; correct that and run this again"
         ) from error
+    for text in choices:
+        print(text)
     for name in change.changed:
         print(f"{env.etc / name}: modified locally and kept; to get the site's version, remove it and run this again")
     rest = "all others" if change.changed else "all files"

@@ -59,6 +59,9 @@ class Join(Section):
     )
     port: int = setting(JOIN_PORT, "TCP port for joining and renewal", allowed="1 to 65535", ge=1, le=65535)
     group: Name = setting("default", "EdgeGateway that new gateways are added to", allowed=NAME_RULE)
+    tunnel_port: int = setting(
+        51820, "`tunnel.portBase` of that EdgeGateway when it is created", allowed="1024 to 65280", ge=1024, le=65280
+    )
     kubernetes: bool = setting(
         False,
         "A cluster joins instead of gateways and runs the orchestrators; the hosts in `orchestrators` run only etcd",

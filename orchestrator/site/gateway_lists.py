@@ -1,8 +1,9 @@
 """Adds and removes gateways in manifests and site files, keeping the operator's comments and layout."""
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import yaml
 
@@ -27,6 +28,34 @@ def edit_group(folder: Path, group: str, gateway: str, *, member: bool, dry_run:
 
     Raises OSError, and ConfigError if the result is invalid.
     """
+    _edit_spec(folder, group, lambda text, spec, quote: _edited(text, spec, gateway, member, quote=quote), dry_run)
+
+
+def set_tunnel(folder: Path, group: str, fields: Mapping[str, Any]) -> None:
+    """Merge `fields` into `spec.tunnel` of the EdgeGateway manifest named `group`. Raises as `edit_group` does."""
+    _edit_spec(folder, group, lambda text, spec, _: _with_fields(text, spec, {"tunnel": fields}), False)
+
+
+def _with_fields(text: str, parent: yaml.Node, fields: Mapping[str, Any]) -> str:
+    """Return `text` with `fields` merged into the mapping `parent`. New values are written as JSON, which is YAML."""
+    present = {key.value: value for key, value in parent.value}
+    for name in sorted(fields.keys() & present.keys(), key=lambda name: -present[name].start_mark.index):
+        node = present[name]
+        if isinstance(node, yaml.MappingNode) and node.value:
+            text = _with_fields(text, node, fields[name])
+        else:
+            text = text[: node.start_mark.index] + json.dumps(fields[name]) + text[node.end_mark.index :]
+    first, flow = parent.value[0][0].start_mark, getattr(parent, "flow_style", False)
+    new = (
+        f"{json.dumps(name)}: {json.dumps(value)}, " if flow else f"{name}: {json.dumps(value)}\n{' ' * first.column}"
+        for name, value in fields.items()
+        if name not in present
+    )
+    return text[: first.index] + "".join(new) + text[first.index :]
+
+
+def _edit_spec(folder: Path, group: str, edit: Callable[[str, yaml.Node, bool], str], dry_run: bool) -> None:
+    """Rewrite the file of an EdgeGateway. `edit` gets its text, the node of `spec`, and whether the file is JSON."""
     file = valid_manifests(folder).origins.get((EDGE_GATEWAY_KIND, group))
     if file is None:
         raise ConfigError([Problem(str(folder), "", "", "", f"has no EdgeGateway/{group}")])
@@ -35,7 +64,7 @@ def edit_group(folder: Path, group: str, gateway: str, *, member: bool, dry_run:
         raise ConfigError([Problem(str(folder / name), "", "", "", "is a link; replace it with the file")])
     text = decode(files[name])
     (spec,) = _specs(_compose(text), group)
-    files[name] = _edited(text, spec, gateway, member, quote=name.endswith(".json")).encode()
+    files[name] = edit(text, spec, name.endswith(".json")).encode()
     if problems := read_intent(files, str(folder)).problems:
         raise ConfigError(problems)
     if not dry_run:

@@ -33,6 +33,11 @@ class Server:
         """Whether a Kubernetes cluster joins this server, instead of single gateways."""
         return self.site.kubernetes
 
+    @property
+    def tunnel_port(self) -> int:
+        """The first WireGuard port of the EdgeGateway that a new site gets."""
+        return (self.site.join or Join(host=self.name)).tunnel_port
+
 
 def read_server(etc: Path) -> Server | None:
     """Return this host's server settings, or None if `bgplb init` has not run here. Raises ConfigError."""
@@ -59,26 +64,27 @@ def site_text(host: Decider, join: Join) -> str:
         "gateways": [],
         "operators": [{"name": "admin", "machine": host.name}],
         "manifests": f"../{MANIFESTS}",
-        "join": join.model_dump(exclude=None if join.kubernetes else {"kubernetes"}),
+        "join": join.model_dump(include={"host", "port", "group"}) | join.model_dump(exclude_defaults=True),
     }
     return (
         f"# After a change, run 'bgplb init' again. Gateways that join by token are not listed here.\n{as_yaml(site)}"
     )
 
 
-def group_manifest(server: Server) -> dict[str, Any]:
-    """Return the EdgeGateway manifest of a new server."""
+def group_manifest(server: Server, tunnel: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Return the EdgeGateway manifest of a new server. `tunnel` has the tunnel settings that are not the default."""
     members: dict[str, Any] = {"nodeSelector": {GATEWAY_LABEL: "true"}} if server.kubernetes else {"gateways": []}
     spec = {
         "edges": [{"name": server.name, "endpoint": server.endpoint, "asn": 64512}],
         **members,
         "gatewayASN": 64513,
+        **({"tunnel": tunnel} if tunnel else {}),
         "failover": {"profile": "wan"},
     }
     return {"apiVersion": f"{GROUP}/v1alpha1", "kind": "EdgeGateway", "metadata": {"name": server.group}, "spec": spec}
 
 
-def group_text(server: Server) -> str:
+def group_text(server: Server, tunnel: dict[str, Any] | None = None) -> str:
     """Return the first file in a new server's manifest folder."""
-    head = "# Edits apply at once. 'bgplb join' and 'bgplb gateway remove' change only spec.gateways."
-    return f"{head}\n{as_yaml(group_manifest(server))}"
+    head = "# Edits apply at once. 'bgplb join' and 'bgplb gateway remove' change only its gateways and ranges."
+    return f"{head}\n{as_yaml(group_manifest(server, tunnel))}"

@@ -59,6 +59,7 @@ from orchestrator.agents.store_session import AgentLink
 from orchestrator.agents.telemetry.meter import Meter
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.agents.telemetry.tunnels import TunnelMonitor
+from orchestrator.agents.tunnel_guard import TunnelGuard
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
@@ -66,12 +67,13 @@ from orchestrator.config.sections import Agent, Etcd
 from orchestrator.daemon.admin_client import AdminError
 from orchestrator.daemon.clock import BootClock, wall_ms
 from orchestrator.daemon.hardening import make_folder
+from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import TEXT, HttpServer, Reply, Site
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.log import log_event
 from orchestrator.daemon.network_lock import take_network
 from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, settle_memory, until_signalled
-from orchestrator.daemon.registry import Collected, common_metrics, registry_of
+from orchestrator.daemon.registry import Collected, common_metrics, conntrack_metrics, registry_of
 from orchestrator.daemon.sharing import SessionSync
 from orchestrator.daemon.state_file import load, load_or_begin, save
 from orchestrator.daemon.store_identity import STORE_STATE, recollection
@@ -161,6 +163,7 @@ def link(
     describe: Callable[[], AgentRecord],
     agent: Shell,
     blank: Callable[[], bool] = lambda: False,
+    host: HostMonitor | None = None,
 ) -> AgentLink:
     """Create the agent's etcd session. Its lease is renewed only while the agent's loop makes progress.
 
@@ -183,6 +186,8 @@ def link(
         log=log_event,
         recollection=recollection(config.state_dir, keys, keys.desired_prefix(role, config.name), blank),
     )
+    if host is not None:
+        registration.host_warnings = lambda: host.warnings
     agent.link = AgentLink(
         store=store,
         keys=keys,
@@ -227,6 +232,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     monitor = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
     reader = Bird(BirdClient(config.bird.socket, timeout_s=ROUTE_LISTING_TIMEOUT_S, read_only=True))
     agent = shell("edge", config, parts, clock, log)
+    agent.tunnel_guard = TunnelGuard(state.base.tunnels, edge=True)
     steering = PoolSteering(
         agent, config=config, wireguard=parts.wireguard, monitor=monitor, state=state, save=journal.save,
         route_reader=reader,
@@ -235,15 +241,16 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     agent.duties = (steering, OwnerNotices(config, steering), PortMappings(config, steering), forward)
     agent.duties += _edge_telemetry(config, steering)
     store = open_store(config.etcd, clock)
+    host = HostMonitor(config, wall_ms, store.status)
 
     def describe() -> AgentRecord:
         highest = steering.readings().fence.reserved_epoch
         record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
         return replace(record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=login_ends_ms(config.etcd))
 
-    link(config, store, clock, describe, agent, blank=lambda: not steering.readings().fence.floor)
+    link(config, store, clock, describe, agent, blank=lambda: not steering.readings().fence.floor, host=host)
     log("started", version=VERSION, instance=parts.instance.id)
-    await _serve(config, stop, steering, parts, store, registry_of(edge_metrics_of(steering, log.counts)))
+    await _serve(config, stop, steering, parts, store, host, registry_of(edge_metrics_of(steering, log.counts)))
     return DONE
 
 
@@ -276,6 +283,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     if lost:
         log(BEGUN_ANEW, lost=lost)
     agent = shell("node", config, parts, clock, log)
+    agent.tunnel_guard = TunnelGuard(state.base.tunnels, edge=False)
     answers = PoolAnswers(
         agent,
         config=config,
@@ -292,19 +300,22 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     agent.duties += (ClusterChecks(agent, KubeProxy(), PodProbe(clock), answers.report),)
     agent.duties += (_gateway_telemetry(config, answers),)
     store = open_store(config.etcd, clock)
+    host = HostMonitor(config, wall_ms, store.status)
 
     def describe() -> AgentRecord:
         record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, answers.lan_address)
         return replace(record, sync_certificate=certificate, certificate_ends_ms=login_ends_ms(config.etcd))
 
-    link(config, store, clock, describe, agent)
+    link(config, store, clock, describe, agent, host=host)
     egress = next((duty for duty in agent.duties if isinstance(duty, TenantEgress)), None)
     if egress is not None and config_file is not None:
         agent.duties += (AttachmentReloader(agent, config_file, config, egress.set_attachments),)
     networks = egress.networks if egress is not None else ()
     metrics = gateway_metrics_of(answers, sync.status, networks)
     log("started", version=VERSION, instance=parts.instance.id)
-    await _serve(config, stop, answers, parts, store, registry_of(metrics), partial(_standby_page, agent, standby))
+    await _serve(
+        config, stop, answers, parts, store, host, registry_of(metrics), partial(_standby_page, agent, standby)
+    )
     return DONE
 
 
@@ -392,6 +403,7 @@ async def _serve(
     pools: PoolSteering | PoolAnswers,
     parts: Host,
     store: EtcdStore,
+    monitor: HostMonitor,
     registry: CollectorRegistry,
     site: Site | None = None,
 ) -> None:
@@ -399,9 +411,11 @@ async def _serve(
     agent = pools.shell
     ready = partial(lacking, agent)
     registry.register(Collected(partial(common_metrics, config.etcd)))
+    registry.register(Collected(conntrack_metrics))
     http = HttpServer(config.http.listen, registry, ready, BootClock(), site) if config.http.listen else None
-    admin = agent_socket(config, pools, ready)
+    admin = agent_socket(config, pools, ready, lambda: monitor.warnings)
     running = [asyncio.create_task(run_unless_duplicate(agent, config, store), name="agent")]
+    running.append(asyncio.create_task(monitor.run(agent.clock), name="host warnings"))
     if config.etcd.discover:
         discovery = follow_members(store, config.state_dir, agent.clock, structlog.get_logger().info)
         running.append(asyncio.create_task(discovery, name="etcd discovery"))

@@ -1,16 +1,21 @@
 """Admits a gateway: checks its token, creates its etcd user, adds it to the manifest and signs its certificate."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 
 import structlog
 
+from dataplane.errors import KernelError
+from dataplane.host.networks import host_networks
+from fsm.overlap import aggregate
 from fsm.ports import Clock
+from orchestrator.intent.folder import read_now
 from orchestrator.kube.identity import LIFETIME
+from orchestrator.site import address_plan
 from orchestrator.site.etcd.settings import etcd_section
-from orchestrator.site.gateway_lists import edit_group, valid_manifests
+from orchestrator.site.gateway_lists import edit_group, set_tunnel, valid_manifests
 from orchestrator.site.join.access import Access
 from orchestrator.site.join.cluster_admission import ClusterAdmission
 from orchestrator.site.join.protocol import KEY_ID_DIGITS, Applicant, Denied, JoinReply, JoinRequest, read_csr, user_of
@@ -63,9 +68,13 @@ class Admission:
                 raise Denied(f"the name {name} is taken; {fix}")
             edit_group(server.manifests, server.group, name, member=True, dry_run=True)
         hosts = [each.model_dump(exclude_defaults=True) for each in server.site.orchestrators]
+        before, ranges = _ranges(server, request.avoid) if request.dry_run or token is not None else ({}, {})
         if request.dry_run:
-            return JoinReply(hosts)
+            return JoinReply(hosts, ranges=ranges)
         if token is not None:
+            if moved := address_plan.changed(ranges, before):
+                set_tunnel(server.manifests, server.group, address_plan.as_manifest(moved))
+                structlog.get_logger().info("tunnel ranges changed", gateway=name, ranges=moved)
             token.used_by.append(name)
             records.gateways[name] = member
             self._registry.save(records)
@@ -84,6 +93,31 @@ class Admission:
         return Access(
             etcd_section(server.site.orchestrators, self._etc, ROOT, server.name)["endpoints"], self._clock, tls
         )
+
+
+def _ranges(server: Server, avoid: Sequence[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the tunnel and probe ranges now, and with a new gateway that uses the prefixes in `avoid`.
+
+    They change only while no gateway is listed. Raises Denied.
+    """
+    try:
+        taken = [*aggregate(avoid[: address_plan.MAX_NETWORKS])]
+    except ValueError:
+        raise Denied("the request's networks are not IP prefixes") from None
+    intent = read_now(server.manifests)  # invalid manifests do not stop a member from joining again
+    group = next((each for each in intent.edge_gateways if each.name == server.group), None)
+    if group is None:
+        return {}, {}
+    before = address_plan.ranges_of(group)
+    if group.gateways or address_plan.avoiding(before, taken) == before:
+        return before, before
+    try:
+        taken += [each.prefix for each in host_networks(learned=False)]
+    except KernelError:
+        return before, before
+    taken += [prefix for pool in intent.pools for prefix in pool.addresses]
+    others = (address_plan.ranges_of(each) for each in intent.edge_gateways if each is not group)
+    return before, address_plan.avoiding(before, [*taken, *(prefix for each in others for prefix in each.values())])
 
 
 def _names_in_use(server: Server) -> set[str]:

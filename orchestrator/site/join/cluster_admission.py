@@ -11,6 +11,7 @@ import structlog
 
 from fsm.wording import shown
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE
+from orchestrator.site.address_plan import new_tunnel
 from orchestrator.site.join.access import Access
 from orchestrator.site.join.protocol import (
     KEY_ID_DIGITS,
@@ -50,7 +51,8 @@ class ClusterAdmission:
         structlog.get_logger().info("cluster logins issued", users=users)
         keys = (applicant.public_key for _, applicant in applicants)
         certificates = [authority.certify(user, public_key) for user, public_key in zip(users, keys, strict=True)]
-        return JoinReply(hosts, certificates=certificates, group=group_manifest(self._server))
+        group = group_manifest(self._server, new_tunnel(self._server.tunnel_port))
+        return JoinReply(hosts, certificates=certificates, group=group)
 
     def _cluster(self, request: JoinRequest, key: str) -> Cluster:
         """Return the cluster's record, redeeming the token if the cluster is new."""

@@ -1,5 +1,6 @@
 """What a gateway that joined by token keeps: the server's address, its name, its key and the site's CA."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -64,10 +65,12 @@ class Membership:
         saved = as_yaml({"name": self.name, "server": self.server.host, "port": self.server.port})
         return {"ca.pem": File(self.ca), f"{USER}{self.name}.key": File(self.key, secret=True), FILE: File(saved)}
 
-    async def request(self, token: Token | None = None, *, dry_run: bool = False) -> JoinReply:
+    async def request(
+        self, token: Token | None = None, *, dry_run: bool = False, avoid: Sequence[str] = ()
+    ) -> JoinReply:
         """Ask the server for a certificate, and verify it. Raises Denied and Unreachable."""
         key, proof = self.key.encode(), (token.id, token.secret) if token else ("", "")
-        reply = await self.server.join(self.ca, JoinRequest(make_csr(self.name, key), *proof, dry_run))
+        reply = await self.server.join(self.ca, JoinRequest(make_csr(self.name, key), *proof, dry_run, avoid=avoid))
         if not dry_run:
             try:
                 check_pair(reply.certificate, self.key, self.ca, user_for_key(self.name, key))

@@ -75,6 +75,8 @@ class JoinRequest(msgspec.Struct, frozen=True):
     token_secret: str = ""
     dry_run: bool = False
     logins: Sequence[LoginRequest] = ()
+    avoid: Sequence[str] = ()
+    """Prefixes in use on a new gateway. The first gateway gets the server to choose other tunnel ranges."""
 
 
 class JoinReply(msgspec.Struct, frozen=True):
@@ -86,6 +88,8 @@ class JoinReply(msgspec.Struct, frozen=True):
     """For a cluster: one per requested login."""
     group: dict[str, Any] = {}
     """For a cluster: the manifest of its first EdgeGateway."""
+    ranges: dict[str, str] = {}
+    """For a gateway: the tunnel and probe ranges once it has joined, by path under `spec.tunnel`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,98 @@
+"""Checks that what bgplb has taken on a host is not another program's, and that nothing is about to run out."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+from dataplane.errors import DataplaneError
+from dataplane.host.networks import host_networks, overlapping
+from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.ufw import shadowed_rules
+from fsm.ports import Clock
+from fsm.records import Tunnel
+from orchestrator.agents import host_conflicts
+from orchestrator.agents.edge.journal import EdgeJournal
+from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.node.state import NODE_STATE, NodeState
+from orchestrator.agents.tunnel_guard import FIX, addresses_of
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.sections import Agent, Etcd, Root
+from orchestrator.daemon.host_warnings import HostMonitor
+from orchestrator.daemon.state_file import StateFileError, load
+from orchestrator.doctor.finding import Finding, ok, warn
+from orchestrator.store.port import Store
+
+
+async def check_headroom(
+    config: Root, open_store: Callable[[Etcd, Clock], Store] | None, clock: Clock, wall_ms: Callable[[], int]
+) -> list[Finding]:
+    """Run the checks that the daemon reports to `bgplb status`: certificates, renewal, conntrack, disk and quota.
+
+    Without `open_store`, etcd's quota is not checked.
+    """
+    store = open_store(config.etcd, clock) if open_store is not None else None
+    try:
+        monitor = HostMonitor(config, wall_ms, store.status if store else None, forwards=isinstance(config, Agent))
+        warnings = await monitor.check()
+    finally:
+        if store is not None:
+            await store.close()
+    checked = [f" {path} " for path in (config.etcd.ca, config.etcd.cert)]  # with the log-in
+    return [warn(each.kind, each.detail, each.fix) for each in warnings if not any(p in each.detail for p in checked)]
+
+
+def check_conflicts(config: Agent) -> list[Finding]:
+    """Check an agent's tunnel addresses, ports and routing tables against the host's. Needs root."""
+    if os.geteuid() != 0:
+        return []
+    found = list[Finding]()
+    with suppress(DataplaneError, StateFileError, ValueError):  # the agent reports these
+        found += _conflicts(config)
+        return found or [ok("conflicts", "no other program uses bgplb's addresses, ports or routing tables")]
+    return found
+
+
+def _conflicts(config: Agent) -> Iterator[Finding]:
+    edge = not isinstance(config, NodeAgentConfig)
+    tunnels, networks = _tunnels(config), host_networks(learned=False)
+    hidden = {
+        network: address
+        for tunnel in tunnels
+        for address in addresses_of(tunnel, edge=edge)
+        for network in overlapping(address, networks)
+    }
+    for network, address in hidden.items():
+        yield warn("conflicts", f"the tunnel address {address} hides a part of {network}", FIX)
+    ports = [
+        *host_conflicts.routing_port_conflicts(edge=edge),
+        *(() if edge else host_conflicts.session_port_conflicts()),
+    ]
+    for text in ports:
+        yield warn("conflicts", text, "move that program to another port, or bind it to its own addresses")
+    for text in () if edge else host_conflicts.responder_conflicts():
+        yield warn("conflicts", text, "give that interface another address")
+    if edge and tunnels:
+        port = max(tunnel.port for tunnel in tunnels) + 1
+        if user := host_conflicts.foreign_user("udp", port):
+            text = f"{user} has UDP port {port}, which the next gateway would get"
+            yield warn("conflicts", text, "set a free tunnel.portBase in the EdgeGateway before you add a gateway")
+    if taken := host_conflicts.foreign_tables([config.tables.signal] if edge else config.tables.of_gateway):
+        fix = f"set tables.{'signal' if edge else 'first'} in the agent's configuration, and restart it"
+        yield warn("conflicts", f"another program uses routing table {taken[0]}", fix)
+
+
+def _tunnels(config: Agent) -> tuple[Tunnel, ...]:
+    if isinstance(config, NodeAgentConfig):
+        return load(config.state_dir / NODE_STATE, NodeState, NodeState()).base.tunnels
+    return EdgeJournal(config.state_dir / "edge.json").load(EdgeState("")).base.tunnels
+
+
+async def check_ufw_order(namespace: str | None = None) -> list[Finding]:
+    """Warn about `ufw route deny` rules that the rules for bgplb's tunnels override."""
+    fix = "delete it and add it with 'ufw route prepend', or repeat 'bgplb init' or 'join' with --open-firewall"
+    with suppress(DataplaneError):  # other checks report a missing nft
+        rules = shadowed_rules(await Handshakes(namespace).listing())
+        return [
+            warn("firewall", f"ufw's rule '{rule}' comes after bgplb's, and has no effect on it", fix) for rule in rules
+        ]
+    return []
