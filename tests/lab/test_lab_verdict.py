@@ -1,0 +1,107 @@
+"""The verdict and `bgplb verify failover` in the home network, with Debian's own sshd, MariaDB and nginx."""
+
+import sys
+
+import pytest
+from bgplb_lab.demo import EDGE
+from bgplb_lab.topology import Service
+
+from orchestrator.cli.environment import Exit
+from tests.lab.home import ECHO, SERVICE, home_lab
+from tests.lab.test_lab_expose import SERVER, eventually
+from tests.lab.test_lab_real_services import expose, start_mariadb, start_nginx, start_sshd, wait_for_verdict
+from tests.unpacked import Unpacked
+
+pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+
+LOSSY = """add table ip lossy; add chain ip lossy in { type filter hook prerouting priority -300; };
+add rule ip lossy in ip saddr 198.18.0.0/15 tcp flags syn numgen inc mod 33 0 drop"""
+
+
+@pytest.fixture(scope="module")
+def standing_lab():
+    with home_lab("verdict") as running:
+        yield running
+
+
+@pytest.fixture
+def lab(standing_lab):
+    yield standing_lab
+    for file in (standing_lab.disk_folder / "manifests").glob("expose-*"):
+        file.unlink()
+    eventually(lambda: standing_lab.status()["pools"], [])
+
+
+@pytest.fixture
+def bgplb(lab, tmp_path):
+    """Run a command on the edge as the operator, and return its output."""
+    (tmp_path / "cli.yaml").write_text(lab.inside("orch-1", "cat", "/etc/bgplb/cli.yaml"))
+
+    def run(words, code=0):
+        done = lab.bgplb(*words.split(), "--config", str(tmp_path / "cli.yaml"), on=EDGE)
+        print(f"$ bgplb {words}\n{done.stdout}{done.stderr}")
+        assert done.returncode == code
+        return done.stdout + done.stderr
+
+    return run
+
+
+def test_verify_does_not_blame_a_move_for_background_loss(lab, bgplb):
+    expose(lab, f"443/tcp --to {ECHO}")
+    lab.inside(EDGE, "nft", LOSSY)
+    try:
+        assert "PARTLY TESTED (background loss" in bgplb("verify failover")
+    finally:
+        lab.inside(EDGE, "nft", "delete table ip lossy")
+
+
+def test_a_service_on_one_gateway_is_ok_and_one_that_was_lost_is_not(lab, bgplb):
+    def start(host):
+        lab.start(host, Service("web", (sys.executable, "-I", "-S", "-c", SERVER, host, "7000")))
+
+    start("gw-b")
+    printed = expose(lab, "443/tcp --to gateway:7000")
+    assert "served by gw-b" in printed and "the health check fails on gw-a" in printed and "warning" not in printed
+    assert "note: expose-tcp-443: the service is not set up on every gateway" in bgplb("status --wait 20")
+    assert lab.ask().startswith("gw-b")
+    assert "waiting" not in bgplb("verify failover", Exit.REFUSED)
+
+    start("gw-a")
+    wait_for_verdict(lab, "OK", "gw-a takes over")
+    lab.command("gw-a", {"cmd": "stop", "name": "web"})
+    wait_for_verdict(lab, "DEGRADED", "fails on gw-a")
+    for host in ("gw-a", "orch-1"):
+        (daemon,) = (
+            each.name for each in lab.machine(host).services if each.daemon_of_ours and "bird" not in each.name
+        )
+        for verb in ("stop", "start"):
+            lab.command(host, {"cmd": verb, "name": daemon})
+    eventually(lambda: lab.status()["verdict"]["cause"].startswith("the health check of"), True)
+    eventually(lambda: lab.status()["pools"][0]["service_lost_on"], ["gw-a"])
+    assert "bgplb pool accept expose-tcp-443" in bgplb("status", Exit.CHECK_FAILED)
+    bgplb("pool accept expose-tcp-443 --reason test")
+    bgplb("status --wait 20")
+
+    lab.command("gw-b", {"cmd": "stop", "name": "web"})
+    eventually(lambda: lab.status()["verdict"]["word"], "OUTAGE")
+    assert "ActiveHealthy" not in bgplb("status", Exit.CHECK_FAILED)
+    assert "is not served" in bgplb("verify failover", Exit.REFUSED)
+
+
+def test_verify_gets_answers_from_real_services_and_harms_none(lab, bgplb, tmp_path):
+    debian = Unpacked(tmp_path / "debian", "openssh-server", "mariadb-server-core", "mariadb-client-core", "nginx")
+    clients = [start(lab, debian, tmp_path) for start in (start_mariadb, start_sshd, start_nginx)]
+    eventually(lambda: "ready for connections" in "".join(x.read_text() for x in tmp_path.glob("mariadb.log")), True)
+    expose(lab, f"22,80,3306/tcp --to {SERVICE}")
+
+    def log_lines():
+        return {name: (tmp_path / f"{name}.log").read_text().count("\n") for name in ("sshd", "mariadb", "access")}
+
+    before = log_lines()
+    report = bgplb("verify failover")
+    added = {name: count - before[name] for name, count in log_lines().items()}
+    print(f"log lines added: {added}")
+    assert "PASSED" in report and report.count("with SSH-2.0-OpenSSH") == report.count("with HTTP/1.1 200") == 2
+    assert max(added.values()) < 20, "each service got about a thousand handshakes"
+    for client in clients:
+        assert "works" in lab.run("client", *client).stdout
