@@ -403,3 +403,13 @@ async def test_a_broken_or_restored_server_holds_up_no_failover_and_deletes_no_p
         await fails_over(own_kubernetes.restore, own_kubernetes.start)
         assert await operator.get(POOLS, "mail") is None
         assert {KEYS.spec("EIPPool", name) for name in ("web", "mail")} <= world.server.items.keys()
+
+
+async def test_a_pool_with_anothers_session_address_is_served_without_it(operator: Operator) -> None:
+    await operator.serving()
+    shared = {"sessionAddresses": ["10.10.0.200"]}
+    await operator.apply(POOLS, "mail", WEB | shared | {"addresses": ["192.0.2.64/26"]})
+    await operator.until(POOLS, "mail", lambda found: ready(found) == "ActiveHealthy", "it is served")
+    await operator.apply(POOLS, "web", WEB | shared)
+    found = await operator.until(POOLS, "web", lambda found: why(found, "Degraded") == "True Refused", "the conflict")
+    assert ready(found) == "ActiveHealthy" and "the session address of EIPPool/mail" in str(found["status"])

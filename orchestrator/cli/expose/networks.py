@@ -47,7 +47,7 @@ def site_networks(env: Environment, config: Path | None, gateways: Collection[st
     try:
         found = [
             Network(each.prefix, f"{each} of this server", bool(each.address) or not _is_summary(each.prefix))
-            for each in (host_networks() if on_edge else ())
+            for each in (host_networks(learned=False) if on_edge else ())
         ]
     except DataplaneError as error:
         raise CliError(Exit.PREREQUISITE, f"cannot read this server's networks: {error}") from error
