@@ -15,6 +15,7 @@ from pathlib import Path
 from birdctl import names
 from birdctl.commands import Address, Network
 
+BGP_PORT = 1179
 SIGNAL_TABLE = 10177
 """The kernel table to which the edge's BIRD exports routes. No ip rule uses it; it exists for its netlink events."""
 
@@ -85,7 +86,7 @@ class EdgeConfig:
     router_id: IPv4Address
     asn: int
     sessions: tuple[BgpSession, ...]
-    bgp_port: int = 1179
+    bgp_port: int = BGP_PORT
     hold_time_s: int = 15
     bfd: Bfd = field(default_factory=Bfd)
     signal_table: int = SIGNAL_TABLE
@@ -134,7 +135,7 @@ class GatewayConfig:
     sessions: tuple[BgpSession, ...]
     probe_prefixes: tuple[Network, ...]
     announce_file: Path
-    bgp_port: int = 1179
+    bgp_port: int = BGP_PORT
     hold_time_s: int = 15
     bfd: Bfd = field(default_factory=Bfd)
     local_include: Path | None = None

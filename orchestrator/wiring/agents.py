@@ -48,6 +48,7 @@ from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.agents.node.egress_reload import AttachmentReloader
 from orchestrator.agents.node.egress_state import EgressState
 from orchestrator.agents.node.forwards import PortForwards
+from orchestrator.agents.node.one_way import OneWayTunnels
 from orchestrator.agents.node.session_addresses import SessionAddresses
 from orchestrator.agents.node.standby import StandbyQuery
 from orchestrator.agents.node.state import NODE_STATE, NodeState
@@ -298,7 +299,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     standby = StandbyQuery(agent, new_id())
     agent.duties = (answers, *_extra_controllers(config, agent, answers, parts.bird, sync, log), standby)
     agent.duties += (ClusterChecks(agent, KubeProxy(), PodProbe(clock), answers.report),)
-    agent.duties += (_gateway_telemetry(config, answers),)
+    agent.duties += (_gateway_telemetry(config, answers), OneWayTunnels(agent, answers.tunnels, parts.bird))
     store = open_store(config.etcd, clock)
     host = HostMonitor(config, wall_ms, store.status)
 

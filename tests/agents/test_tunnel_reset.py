@@ -1,11 +1,14 @@
 """When a silent tunnel is reset: soon enough for a rebooted edge, and late enough for a congested path."""
 
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import pytest
 
+from birdctl import names
 from dataplane.errors import KernelRefused
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
+from orchestrator.agents.node.one_way import OneWayTunnels
 from orchestrator.agents.node.tunnel_reset import RESET_S, SILENT_S, Reviver
 
 LOOK_S = 0.25
@@ -175,7 +178,7 @@ class DeadFlow(Tunnel):
         return DeviceState(51820, {"edge": PeerState(frozenset(), None, self.handshake_s, self.heard, 0)})
 
 
-@pytest.mark.parametrize(("inbound", "session", "within_s"), [(False, True, 5), (True, True, 151), (True, False, 10)])
+@pytest.mark.parametrize(("inbound", "session", "within_s"), [(False, True, 5), (True, False, 10)])
 async def test_a_dead_flow_is_replaced_by_one_from_a_new_port(clock, inbound, session, within_s) -> None:
     tunnel = DeadFlow(clock, inbound)
     tunnel.handshake_s = tunnel.handshake_s if session else None
@@ -186,3 +189,32 @@ async def test_a_dead_flow_is_replaced_by_one_from_a_new_port(clock, inbound, se
     assert tunnel.port_changes == 1
     await looks(reviver, clock, 600)
     assert tunnel.port_changes == 1, "a working tunnel keeps the port"
+
+
+@pytest.mark.parametrize(
+    ("session_up", "silent", "edge_answers", "changes"),
+    [(False, False, False, [3, 15]), (False, False, True, []), (True, False, False, []), (False, True, False, [])],
+    ids=["one way", "BIRD is down on the edge", "healthy", "silent"],
+)
+async def test_only_a_tunnel_that_works_one_way_gets_a_new_port(session_up, silent, edge_answers, changes) -> None:
+    changed = []
+
+    async def protocols():
+        return [SimpleNamespace(name=names.session_protocol("edge-1"), up=session_up)]
+
+    async def change_port(device):
+        changed.append(number)
+
+    async def times_out(tunnel):
+        return not edge_answers
+
+    tunnels = SimpleNamespace(
+        by_device=lambda: {"bgplb-e0": SimpleNamespace(name="edge-1")},
+        silent={"edge-1"} if silent else set(),
+        change_port=change_port,
+    )
+    shell = SimpleNamespace(log=lambda *_, **__: None)
+    controller = OneWayTunnels(shell, tunnels, SimpleNamespace(protocols=protocols), times_out)
+    for number in range(1, 21):  # noqa: B007 - read by change_port
+        await controller.test()
+    assert changed == changes

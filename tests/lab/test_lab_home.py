@@ -98,12 +98,15 @@ def test_reloading_the_servers_firewall_resets_no_connection(lab, rule):
     assert conversations.survived()
 
 
-def test_tunnels_recover_from_a_dead_nat_entry(lab):
+@pytest.mark.parametrize(("old", "new", "directions"), [(2, 3, ["saddr"]), (3, 4, ["saddr", "daddr"])])
+def test_tunnels_recover_from_a_dead_nat_entry(lab, old, new, directions):
     """The router gets a new address, and keeps translating old UDP flows to the one that the ISP now drops."""
-    dead = f"table ip isp {{ chain c {{ type filter hook prerouting priority raw; ip saddr {ISP}.2 drop; }}; }}"
-    lab.inside(ROUTER, "ip", "address", "add", f"{ISP}.3/24", "dev", "out0")
-    lab.inside(ROUTER, "nft", f"insert rule ip nat out oifname out0 snat to {ISP}.3")
-    lab.inside(EDGE, "nft", "-f", "-", stdin=dead)
+    lab.inside(ROUTER, "ip", "address", "add", f"{ISP}.{new}/24", "dev", "out0")
+    lab.inside(ROUTER, "nft", f"insert rule ip nat out oifname out0 snat to {ISP}.{new}")
+    for direction in directions:
+        hook = "prerouting priority -300" if direction == "saddr" else "postrouting priority 300"
+        chain = f"chain {direction}_{old} {{ type filter hook {hook}; ip {direction} {ISP}.{old} drop; }}"
+        lab.inside(EDGE, "nft", "-f", "-", stdin=f"table ip isp {{ {chain}; }}")
     assert lab.ask() == ""
     until("service", lambda: lab.ask() == "hello")
 

@@ -101,8 +101,8 @@ class Tunnels(fakes.RecordingWireGuard):
             now_s = self._heard(key)
             if now_s is not None:
                 endpoint = peer.endpoint or "198.51.100.1:4000"
-                rekeyed_s, rx_bytes = now_s // 120 * 120, int(now_s * 1000)
-                peer = PeerState(peer.allowed_ips, endpoint, rekeyed_s, rx_bytes, peer.tx_bytes, peer.keepalive_s)
+                # One handshake, at time 0: rekeying is not modelled.
+                peer = PeerState(peer.allowed_ips, endpoint, 0.0, int(now_s * 1000), peer.tx_bytes, peer.keepalive_s)
             peers[key] = peer
         return DeviceState(state.listen_port, peers, state.public_key)
 

@@ -127,6 +127,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "ForwardPath"): lambda *_parts: Duty(),  # the simulated kernels have no foreign rules
     (agents, "PortMappings"): lambda *_parts: Duty(),  # nor sockets or neighbour tables
     (agents, "TrafficCounters"): lambda *_parts: Duty(),  # nor packet counters
+    (agents, "OneWayTunnels"): lambda *_parts: Duty(),  # nor NAT entries
     (agents, "TunnelMonitor"): lambda *_parts: Duty(),
     (agents, "agent_socket"): NoSocket,
     (agents, "settle_memory"): lambda: None,

@@ -88,7 +88,7 @@ class PoolAnswers(Duty):
         self.reports = PoolReports(shell, self._pools, self._services)
         self._leaving = False
         self._announcer = Announcer(shell, self._pools, self._report_pools)
-        self._tunnels = Tunnels(shell, config, wireguard, self.kept)
+        self.tunnels = Tunnels(shell, config, wireguard, self.kept)
         self._host = HostChecks(shell)
         self._host.lan = LanAddress(config.lan.address, state.lan_device)
         self.lan_address = config.lan.address
@@ -170,7 +170,7 @@ class PoolAnswers(Duty):
         self._reach.start()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._announcer.run(self._is_configured, self.isolated), name="announce")
-            group.create_task(self._tunnels.run(self._silent_changed), name="silent tunnels")
+            group.create_task(self.tunnels.run(self._silent_changed), name="silent tunnels")
             group.create_task(
                 self._self_fencing.run(self._tunnel_addresses, self._expiring_addresses), name="self-fencing"
             )
@@ -217,7 +217,7 @@ class PoolAnswers(Duty):
             self._wanted = self._compute_desired()
             await self._ensure_responder(base)
             await self.shell.reconciler.ensure_rules()
-            await self._tunnels.ensure(base)
+            await self.tunnels.ensure(base)
 
     async def _avoid_cni_marks(self) -> None:
         """Change an automatic mark mask, for good, if the interfaces show a CNI plugin that uses its bits."""
@@ -274,11 +274,11 @@ class PoolAnswers(Duty):
 
     def _compute_desired(self) -> Wanted:
         state, ipvs = self.state, bool(self.shell.kernel.sysctls.read([IPVS_REROUTE]))
-        inputs = state, self._tunnels.silent, ipvs
+        inputs = state, self.tunnels.silent, ipvs
         if self._inputs is not None and self._inputs[0] is state and self._inputs[1:] == inputs[1:]:
             return self._wanted
         self._inputs = inputs
-        kernel = node_state.kernel_state(self._config, state, self._responder, ipvs, self._tunnels.silent)
+        kernel = node_state.kernel_state(self._config, state, self._responder, ipvs, self.tunnels.silent)
         bird = node_state.bird_config(self._config, state.base)
         peers = tuple(session.name for session in bird.sessions) if bird else ()
         return Wanted(
@@ -291,7 +291,7 @@ class PoolAnswers(Duty):
     def outside(self) -> Outside | None:
         """Return the routing table and tunnel interfaces for egress through an edge; None without a tunnel."""
         base = self.state.base
-        for tunnel in node_state.first_heard(base, self._tunnels.silent):
+        for tunnel in node_state.first_heard(base, self.tunnels.silent):
             return Outside(node_state.answers_table(self._config, tunnel), self.devices())
         return None
 
@@ -301,11 +301,11 @@ class PoolAnswers(Duty):
 
     def devices(self) -> tuple[str, ...]:
         """Return the names of this gateway's WireGuard interfaces, one per edge."""
-        return tuple(self._tunnels.by_device())
+        return tuple(self.tunnels.by_device())
 
     def isolated(self) -> bool:
         """Return whether this gateway currently receives nothing from any edge through its tunnels."""
-        return len(self._tunnels.silent) == len(self.state.base.tunnels)
+        return len(self.tunnels.silent) == len(self.state.base.tunnels)
 
     def own(self) -> tuple[str, ...]:
         """All IP addresses of this host."""
@@ -353,13 +353,13 @@ class PoolAnswers(Duty):
 
     def readings(self) -> NodeReadings:
         """Return the handshake times and the number of tunnel resets, for metrics."""
-        return self._tunnels.readings()
+        return self.tunnels.readings()
 
     def report(self) -> None:
         """Publish this gateway's readiness, LAN reachability and problems to etcd."""
         lan, targets = self._config.lan, len(self._lan_targets())
         configured = {*lan.targets} - {self.lan_address}
-        silent, handshakes_s = self._tunnels.silent, self.readings().handshakes
+        silent, handshakes_s = self.tunnels.silent, self.readings().handshakes
         report = node_report(
             self.shell, self._reach, targets, configured, silent, leaving=self._leaving, handshakes_s=handshakes_s
         )

@@ -27,8 +27,6 @@ OFTEN_S = 4.5
 """Silence after which the interval becomes SELDOM_S."""
 SELDOM_S = 2.5
 """Enough for 300 ms plus a one-second queue each way. Also the longest that a rebooted edge waits for a handshake."""
-REKEY_OVERDUE_S = 150.0
-"""WireGuard renews a session every 120 s. A tunnel that receives but cannot do that works in one direction only."""
 
 
 @dataclass(slots=True)
@@ -114,11 +112,8 @@ class Reviver:
         now = self._clock.now()
         activity = self._observe(device, state, now)
         receiving, due = now - activity.received_s < SILENT_S, now >= activity.reset_at_s
-        handshake_age_s = now - self._handshake_seen_s[device]
-        one_way = state.last_handshake_s is not None and handshake_age_s > REKEY_OVERDUE_S
         # Without a session, the edge's own handshake attempts may be all that ends each silence.
-        unanswered = state.last_handshake_s is None and handshake_age_s >= OFTEN_S
-        due = due or one_way
+        unanswered = state.last_handshake_s is None and now - self._handshake_seen_s[device] >= OFTEN_S
         if endpoint is not None and host_name(endpoint) is not None:
             addresses = self._addresses.setdefault(device, _Addresses())
             previous, addresses.resolved = addresses.resolved, self._resolver.poll(endpoint, urgent=not receiving)
@@ -136,7 +131,7 @@ class Reviver:
             # In two calls: in one, the peer would keep its session.
             await self._wireguard.update(device, [PeerUpdate(key, remove=True)])
             try:
-                if self._change_port and (one_way or unanswered or now - activity.received_s >= OFTEN_S):
+                if self._change_port and (unanswered or now - activity.received_s >= OFTEN_S):
                     await self._change_port(device)
             finally:
                 await self._wireguard.update(device, [replace(updates[0], endpoint=endpoint), *updates[1:]])

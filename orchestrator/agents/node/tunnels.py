@@ -23,7 +23,7 @@ class Tunnels:
 
     def __init__(self, shell: Shell, config: NodeAgentConfig, wireguard: WireGuard, kept: Kept[NodeState]) -> None:
         self._shell, self._config, self._wireguard, self._kept = shell, config, wireguard, kept
-        self._reviver = Reviver(wireguard, shell.clock, self._change_port)
+        self._reviver = Reviver(wireguard, shell.clock, self.change_port)
         self.silent: frozenset[str] = frozenset()
         """Edges whose tunnels currently receive nothing."""
 
@@ -52,7 +52,8 @@ class Tunnels:
             if state.endpoints.get(tunnel.name) != endpoint:
                 self._kept.soon(replace(state, endpoints={**state.endpoints, tunnel.name: endpoint}))
 
-    async def _change_port(self, device: str) -> None:
+    async def change_port(self, device: str) -> None:
+        """Move a tunnel to a new source port. Its session stays. Raises DataplaneError."""
         if tunnel := self.by_device().get(device):
             key_file, mtu = self._config.wireguard.private_key_file, self._kept.state.base.mtu
             await self._wireguard.ensure_device(device, key_file, ANY_PORT, mtu, f"bgplb:{tunnel.name}")

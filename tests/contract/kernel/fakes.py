@@ -143,6 +143,8 @@ class FakeWireGuard:
             await self._kernel.apply([SetLink(wanted)])
         device = self._devices[name]
         ports = {other.listen_port for other_name, other in self._devices.items() if other_name != name} | self._taken
+        if listen_port == 0:
+            listen_port = min(set(range(41000, 42000)) - ports - {device.listen_port})
         if listen_port is not None and listen_port in ports:
             raise Conflict((f"UDP port {listen_port} for {name} is taken",))
         self._devices[name] = replace(device, public_key=key.public, listen_port=listen_port or device.listen_port)

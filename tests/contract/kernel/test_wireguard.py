@@ -18,7 +18,7 @@ from dataplane.kernel import Kernel, LinuxKernel
 from dataplane.model import Link
 from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard
 from dataplane.wireguard.keys import ensure_private_key, parking_key
-from dataplane.wireguard.port import PeerUpdate, WireGuard
+from dataplane.wireguard.port import ANY_PORT, PeerUpdate, WireGuard
 from dataplane.wireguard.userspace import SOCKET_DIR, UserspaceWireGuard
 from tests.contract.kernel.conftest import eventually, ip, need, unique
 from tests.contract.kernel.fakes import FakeKernel, FakeWireGuard
@@ -91,6 +91,15 @@ async def test_a_device_is_made_as_asked(subject: Subject, device: str, key_file
     assert state.peers == {}
     links = {link.name: link for link in (await subject.kernel.read([])).links}
     assert links[device] == Link(device, "wireguard", 1280, ALIAS, up=True)
+
+
+async def test_a_device_moves_to_any_port_and_keeps_its_peers(subject: Subject, device: str, key_file: Path) -> None:
+    peer = parking_key()
+    await subject.wireguard.update(device, [PeerUpdate(peer, frozenset({POOL}))])
+    await subject.wireguard.ensure_device(device, key_file, ANY_PORT, 1280, ALIAS)
+    state = await subject.wireguard.read(device)
+    assert state.listen_port not in (0, 51820)
+    assert state.peers[peer].allowed_ips == {POOL}
 
 
 async def test_an_endpoint_and_prefixes_of_ipv6_are_read_back(subject: Subject, device: str) -> None:
