@@ -93,7 +93,9 @@ def _delete(env: Environment, has_etcd: bool, is_server: bool) -> None:
     """Delete state and files. The install record goes last, so that an interrupted reset can be repeated."""
     from tempfile import mkdtemp
 
+    from orchestrator.config import page
     from orchestrator.daemon.network_lock import LOCK_FILE
+    from orchestrator.notify import receivers
     from orchestrator.site.host_bundle import MANIFESTS
     from orchestrator.site.install import uninstall
     from orchestrator.site.preflight import ETCD_DATA
@@ -113,5 +115,6 @@ def _delete(env: Environment, has_etcd: bool, is_server: bool) -> None:
     for folder in folders:
         with suppress(FileNotFoundError):
             shutil.rmtree(folder)
-    LOCK_FILE.unlink(missing_ok=True)
+    for file in (LOCK_FILE, env.etc / receivers.FILE, env.etc / page.FILE):
+        file.unlink(missing_ok=True)
     uninstall(env.etc)

@@ -39,6 +39,8 @@ from orchestrator.wiring.replica import Replica
 from orchestrator.wiring.sender_process import run_jobs
 
 REFUSED_PAUSE_S = 2.0
+MEMBERS_EVERY_S = 3.0
+"""How often the notifier asks etcd's members while all of them answer."""
 
 
 class Lives:
@@ -129,6 +131,7 @@ class _WatchedSite:
 
     def __init__(self, supervisor: Lives) -> None:
         self._supervisor = supervisor
+        self._members_due_s = 0.0
 
     def leads(self) -> bool:
         replica = self._supervisor.shown
@@ -144,7 +147,13 @@ class _WatchedSite:
         return usable and replica.mirror.age(replica.clock.now()) * 1000 <= OLD_MS
 
     async def assessed(self) -> dict[str, Any]:
-        return await self._supervisor.shown.assessed(self._supervisor.trouble)
+        replica = self._supervisor.shown
+        members = len(replica.config.etcd.endpoints)
+        silent: tuple[str, ...] = ()
+        if members > 1 and replica.clock.now() >= self._members_due_s:
+            silent = await replica.store.silent_members()
+            self._members_due_s = 0.0 if silent else replica.clock.now() + MEMBERS_EVERY_S
+        return await replica.assessed(self._supervisor.trouble, {"members": members, "silent": list(silent)})
 
 
 def _notifier(config: OrchestratorConfig, folder: Path, supervisor: Lives, store: Store, clock: Clock) -> Notifier:

@@ -304,13 +304,13 @@ class Replica:
         await self.loop.caught_up()
         return await asyncio.to_thread(self._status_builder(trouble))
 
-    async def assessed(self, trouble: str) -> dict[str, Any]:
-        """Return the cluster status with its `verdict`."""
+    async def assessed(self, trouble: str, etcd: object = None) -> dict[str, Any]:
+        """Return the cluster status with its `verdict`. `etcd` is the answer to the admin command of that name."""
         await self.loop.caught_up()
         build_status = self._status_builder(trouble)
 
         def assess() -> dict[str, Any]:
-            status = build_status()
+            status = build_status() | {"etcd": etcd or {}}
             return status | {"verdict": verdict(status)}
 
         return await asyncio.to_thread(assess)

@@ -54,3 +54,4 @@ def test_the_unit_delivers_over_dns_and_tls_and_logs_priorities(tmp_path):
         assert "info" not in {each["level"] for each in logged}
         host.ask("bgplb", "doctor", "--bundle", "/root/case.tar.gz")
         assert SECRET not in host.type("journalctl -o cat; tar -xzOf case.tar.gz; bgplb notify list")
+        assert not {"notifications.yaml", "page.yaml"} & set(host.type("bgplb reset --yes; ls /etc/bgplb").split())

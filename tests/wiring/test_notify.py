@@ -5,6 +5,7 @@ import json
 import socket
 import stat
 import subprocess
+from contextlib import ExitStack
 from http.client import HTTPConnection
 
 import pytest
@@ -24,19 +25,20 @@ SECRET = "hunter2"
 
 
 class Server:
-    def __init__(self, folder, etcd, web):
+    def __init__(self, folder, etcd, web, name="vps"):
+        self.name = name
         self.folder, self.etcd, self.web, self.daemon, self.printed = folder, etcd, web, None, ""
         self.port, self.other_port = free_ports(2)
         self.config = folder / "orchestrator.yaml"
         folders = {"state_dir": str(folder / "state"), "run_dir": str(folder / "run")}
-        settings = {"name": "vps", "etcd": {"endpoints": etcd.endpoints}, "http": {"listen": f"127.0.0.1:{self.port}"}}
+        settings = {"name": name, "etcd": {"endpoints": etcd.endpoints}, "http": {"listen": f"127.0.0.1:{self.port}"}}
         self.config.write_text(json.dumps(settings | folders))
 
     def start(self):
         with (self.folder / "log").open("ab") as log:
             process = subprocess.Popen([*BGPLB, "orchestrator", "--config", self.config], stderr=log)
         self.daemon = Daemon(process, self.folder / "log")
-        wait((self.folder / "run/vps.sock").exists, "the admin socket")
+        wait((self.folder / f"run/{self.name}.sock").exists, "the admin socket")
 
     def bgplb(self, *words, code=0, stdin=None):
         environment = Environment(etc=self.folder, run=self.folder / "run")
@@ -105,6 +107,30 @@ def test_receivers_hear_once_of_the_loss_of_etcd_and_of_its_return(server):
 
     server.bgplb("notify", "remove", dead)
     assert list(server.receivers()) == ["webhook", "heartbeat"]
+
+
+@pytest.mark.chaos
+@pytest.mark.timeout(240)
+def test_the_next_leader_delivers_what_is_queued_and_repeats_nothing(tmp_path):
+    with running(3) as etcd, HttpReceiver() as web, HttpReceiver() as failing, ExitStack() as stack:
+        servers, failing.status = [], 503
+        for name in ("orch-1", "orch-2"):
+            (tmp_path / name).mkdir()
+            servers.append(server := Server(tmp_path / name, etcd, web, name))
+            for receiver in (web, failing):
+                server.bgplb("notify", "add", receiver.url)
+            server.start()
+            stack.enter_context(server.daemon.process)
+            stack.callback(server.daemon.process.kill)
+            wait(lambda: servers[0].daemon.events("leadership began"), "a leader")
+        etcd.kill((etcd.leader() + 1) % 3)
+        wait(lambda: web.events() and failing.events(), "the message about the member")
+        assert web.events()[0]["verdict"] == "DEGRADED" and "etcd" in web.events()[0]["reasons"][0]
+        servers[0].daemon.terminate()
+        failing.status = 200
+        wait(lambda: servers[1].receivers()["webhook-2"]["last_delivered"], "the queued message")
+        assert servers[1].daemon.events("notification delivered")[0]["receiver"] == "webhook-2"
+        assert [failing.events()[-1]] == web.events()
 
 
 def test_one_command_turns_the_page_on_and_it_stays_on(server):
