@@ -12,6 +12,7 @@ import socket
 import ssl
 from contextlib import ExitStack, suppress
 from functools import cache
+from http import HTTPStatus
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
@@ -19,7 +20,8 @@ from dataplane.probe.connect import handshake
 from fsm.records import HealthCheck
 
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})\b")
-_LONGEST_LINE = 4096
+_MAX_INTERIM, _MAX_INTERIM_FIELDS = 10, 200
+"""Limits of the 1xx responses that are skipped, such as 103 Early Hints, and of the header lines of each."""
 _LONGEST_RESPONSE = 1 << 20
 _DRAIN_S = 0.25
 """How long the rest of a response is read. Closing with unread data sends a reset, which servers log as an error."""
@@ -109,9 +111,16 @@ async def _finish(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 async def _get(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, host: str) -> str:
     request = f"GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: bgplb-health-check\r\nConnection: close\r\n\r\n"
     writer.write(request.encode("ascii"))
-    head = b""
-    while b"\n" not in head and len(head) < _LONGEST_LINE and (data := await reader.read(_LONGEST_LINE)):
-        head += data
-    if (match := _STATUS_LINE.match(head)) is None:
-        return "the response is not HTTP" if head else "closed without a response"
-    return "" if 200 <= int(match[1]) < 400 else f"HTTP status {int(match[1])}"
+    skipped = 0
+    with suppress(ValueError):  # a line beyond the reader's limit of 64 KiB
+        while match := _STATUS_LINE.match(line := await reader.readline()):
+            status = int(match[1])
+            if status >= 200 or status == HTTPStatus.SWITCHING_PROTOCOLS or skipped == _MAX_INTERIM:
+                return "" if 200 <= status < 400 else f"HTTP status {status}"
+            skipped += 1
+            for _ in range(_MAX_INTERIM_FIELDS):
+                if not (await reader.readline()).strip():
+                    break
+        if not line:
+            return "closed without a response"
+    return "the response is not HTTP"

@@ -21,6 +21,8 @@ from orchestrator.agents.validation import check_pool
 from orchestrator.store.certificates import Authority
 from tests.contract.store.clocks import VirtualClock
 
+HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </style.css>; rel=preload\r\n\r\n"
+
 
 @pytest.mark.parametrize(
     ("response", "error"),
@@ -28,12 +30,15 @@ from tests.contract.store.clocks import VirtualClock
         (b"HTTP/1.1 200 OK\r\n\r\n", ""),
         (b"HTTP/1.0 302 Found\r\n\r\n", ""),
         (b"HTTP/1.1 503 \x1b[31m\r\n\r\n", "HTTP status 503"),
+        (HINTS * 2 + b"HTTP/1.1 200 OK\r\n\r\n", ""),
+        (HINTS + b"HTTP/1.1 500 Oops\r\n\r\n", "HTTP status 500"),
+        (HINTS * 50, "HTTP status 103"),
         (b"SSH-2.0-server\r\n", "the response is not HTTP"),
         (b"x" * 100_000, "the response is not HTTP"),
         (b"", "closed without a response"),
         (None, "no HTTP response in time"),
     ],
-    ids=["200", "302", "503", "ssh", "endless", "closed", "silent"],
+    ids=["200", "302", "503", "hints, 200", "hints, 500", "only hints", "ssh", "endless", "closed", "silent"],
 )
 async def test_http(response, error):
     requests, done = [], asyncio.Event()
