@@ -20,11 +20,15 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The outcome of a job. `error` is empty on success, and never contains any part of the URL."""
+    """The outcome of a job. `error` is empty on success, and never contains any part of the URL.
+
+    `rejected` means that the receiver has refused this very message, so that a retry would fail too.
+    """
 
     receiver: str
     error: str = ""
     service: str = ""
+    rejected: bool = False
 
 
 Transport = Callable[[Sequence[Job], float], AsyncIterator[Result]]

@@ -215,30 +215,35 @@ class Notifier:
         pending = {job.receiver: job for job in jobs}
         try:
             async for result in self._transport(jobs, TIMEOUT_S):
-                self._record(pending.pop(result.receiver), result.error)
+                self._record(pending.pop(result.receiver), result)
                 self._busy.discard(result.receiver)
                 await self._state.save(etcd=self._site.store_is_current())
         finally:
             self._busy.difference_update(pending)
 
-    def _record(self, job: Job, error: str) -> None:
+    def _record(self, job: Job, result: Result) -> None:
         found = (item for item in self._receivers.items() if (item[0].name, item[0].url) == (job.receiver, job.url))
         receiver, schedule = next(found, (None, None))
         if receiver is None or schedule is None:
             return  # removed meanwhile
-        if error and not schedule.failures:
+        error, retry = result.error, bool(result.error) and not result.rejected
+        if result.rejected:
+            self._log.warning("notification rejected; dropped", receiver=job.receiver, reason=error)
+        elif error and not schedule.failures:
             self._log.warning("notification failed; retrying", receiver=job.receiver, reason=error)
         elif not error and (job.action == "send" or schedule.failures):
             self._log.info("notification delivered", receiver=job.receiver)
-        if error:
+        if retry:
             delay_s = min(RETRY_S * 2 ** min(schedule.failures, 10), receiver.heartbeat_s or MAX_RETRY_S)
             schedule.due_s = self._clock.now() + delay_s
-        schedule.failures = schedule.failures + 1 if error else 0
+        schedule.failures = schedule.failures + 1 if retry else 0
         if job.action == "ping":
             schedule.ping = replace(schedule.ping, error=error) if error else Delivery(self._wall_ms())
         else:
-            event_id = job.message["event"]["id"]
-            self._state.update(self._state.value.after_attempt(job.receiver, event_id, error, self._wall_ms()))
+            state, event_id = self._state.value, job.message["event"]["id"]
+            self._state.update(
+                state.after_attempt(job.receiver, event_id, error, self._wall_ms(), drop=result.rejected)
+            )
 
     # Admin socket handlers
 

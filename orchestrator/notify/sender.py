@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import certifi
 import msgspec
@@ -26,14 +26,27 @@ HTTP_TIMEOUT_S = (10, 20)
 UNKNOWN_URL = "not a valid URL of a supported service"
 DEBIAN_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 WEBHOOK = "JSON webhook"
-_errors: ContextVar[list[str]] = ContextVar("errors")
+_SEPARATOR_LENGTH = 2
+"""Of the line break between the title and the body, where a service takes them as one text."""
+REJECTIONS = (400, 413, 422)
+"""HTTP statuses that blame the request's content."""
+
+
+class _Failure(NamedTuple):
+    """The fields of the same names in `Result`."""
+
+    error: str = ""
+    rejected: bool = False
+
+
+_errors: ContextVar[list[_Failure]] = ContextVar("errors")
 
 
 def run(job: Job) -> Result:
     """Run one job. Never raises."""
     try:
         if job.action == "ping":
-            return Result(job.receiver, _request("GET", job.url, None), "heartbeat")
+            return Result(job.receiver, _request("GET", job.url, None).error, "heartbeat")
         return _send(job)
     except Exception as error:  # noqa: BLE001 - one receiver must not fail the others
         return Result(job.receiver, explain(error))
@@ -42,7 +55,9 @@ def run(job: Job) -> Result:
 def _send(job: Job) -> Result:
     import apprise
 
-    asset = apprise.AppriseAsset(app_id="bgplb", app_desc="bgplb", app_url="", image_url_mask="", image_url_logo="")
+    asset = apprise.AppriseAsset(
+        app_id="bgplb", app_desc="bgplb", app_url="", image_url_mask="", image_url_logo="", http_redirects=False
+    )
     service = apprise.Apprise.instantiate(job.url, asset=asset)
     if service is None and not is_http(job.url):
         return Result(job.receiver, UNKNOWN_URL)
@@ -51,17 +66,24 @@ def _send(job: Job) -> Result:
     if job.action == "check":
         return result
     if service is None:
-        return replace(result, error=_request("POST", job.url, job.message))
+        return replace(result, **_request("POST", job.url, job.message)._asdict())
     title, body = job.message["title"], job.message["message"]
     if name == WEBHOOK:
         vars(service)["payload_extras"]["event"] = job.message["event"]
     elif name != "E-Mail":
         title, body = _without_mentions(title), _without_mentions(body)
-    errors: list[str] = []
+    if service.overflow_mode == apprise.OverflowMode.UPSTREAM:
+        body = _shortened(body, service.body_maxlen - len(title) - _SEPARATOR_LENGTH)
+    errors: list[_Failure] = []
     _errors.set(errors)
     if apprise.Apprise(service, asset=asset).notify(body, title, job.message["type"], apprise.NotifyFormat.TEXT):
         return result
-    return replace(result, error=errors[0] if errors else "the service did not accept the message")
+    return replace(result, **next(iter(errors), _Failure("the service did not accept the message"))._asdict())
+
+
+def _shortened(text: str, most: int) -> str:
+    """Cut the text to a service's limit. Apprise would cut it after adding markup, and so perhaps within a tag."""
+    return text if len(text) <= most else f"{text[: max(most - 3, 0)]}..."
 
 
 def _without_mentions(text: str) -> str:
@@ -69,8 +91,8 @@ def _without_mentions(text: str) -> str:
     return re.sub(r"@|\](?=\()", "\\g<0>\u200b", text)
 
 
-def _request(method: str, url: str, document: dict[str, Any] | None) -> str:
-    """Make one HTTP request, and return the error or "". A redirect is an error: it would turn a POST into a GET."""
+def _request(method: str, url: str, document: dict[str, Any] | None) -> _Failure:
+    """Make one HTTP request, and return its error, if any. A redirect is an error: it would turn a POST into a GET."""
     with requests.request(
         method,
         url,
@@ -80,7 +102,11 @@ def _request(method: str, url: str, document: dict[str, Any] | None) -> str:
         allow_redirects=False,
         stream=True,
     ) as response:
-        return "" if 200 <= response.status_code < 300 else f"HTTP status {response.status_code}"
+        return _Failure() if 200 <= response.status_code < 300 else _http_failure(response.status_code)
+
+
+def _http_failure(status: int) -> _Failure:
+    return _Failure(f"HTTP status {status}", status in REJECTIONS)
 
 
 def explain(error: BaseException) -> str:
@@ -107,9 +133,10 @@ class _ErrorCollector(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if (error := sys.exception()) is not None:
-            _errors.get([]).append(explain(error))
+            rejected = isinstance(error, smtplib.SMTPDataError) and error.smtp_code >= 500
+            _errors.get([]).append(_Failure(explain(error), rejected))
         elif status := re.search(r"\berror=(\d{3})\b", record.getMessage()):
-            _errors.get([]).append(f"HTTP status {status[1]}")
+            _errors.get([]).append(_http_failure(int(status[1])))
 
 
 def _choose_certificates() -> None:

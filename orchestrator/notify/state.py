@@ -60,18 +60,19 @@ class State:
         """Return the messages that a receiver has not got, oldest first."""
         return [each.event for each in self.queue if receiver in each.receivers]
 
-    def after_attempt(self, receiver: str, event_id: str, error: str, now_ms: int) -> "State":
-        """Return the state after a delivery, which succeeded if `error` is empty."""
-        if error:
-            failed = replace(self.deliveries.get(receiver, Delivery()), error=error)
-            return replace(self, deliveries={**self.deliveries, receiver: failed})
+    def after_attempt(self, receiver: str, event_id: str, error: str, now_ms: int, *, drop: bool = False) -> "State":
+        """Return the state after a delivery, which succeeded if `error` is empty. `drop` gives a failed one up."""
+        before = self.deliveries.get(receiver, Delivery())
+        delivery = replace(before, error=error, dropped=before.dropped + drop) if error else Delivery(now_ms)
+        deliveries = {**self.deliveries, receiver: delivery}
+        if error and not drop:
+            return replace(self, deliveries=deliveries)
         queue = (
             replace(each, receivers=tuple(name for name in each.receivers if name != receiver))
             if each.event.id == event_id
             else each
             for each in self.queue
         )
-        deliveries = {**self.deliveries, receiver: Delivery(now_ms)}
         return replace(self, queue=tuple(each for each in queue if each.receivers), deliveries=deliveries)
 
     def pruned(self, receivers: Collection[str], now_ms: int) -> "State":

@@ -37,7 +37,7 @@ class Serving:
 
 
 class HttpReceiver(Serving, ThreadingHTTPServer):
-    """Answers with `status`. A request for /slow is never answered."""
+    """Answers with `status`. A request for /slow is never answered, and redirects lead to /moved, which is OK."""
 
     def __init__(self, tls=None, address="127.0.0.1"):
         super().__init__((address, 0), HttpHandler)
@@ -67,7 +67,8 @@ class HttpHandler(BaseHTTPRequestHandler):
         if self.path.startswith("/slow"):
             self.server.release.wait(60)
             return
-        self.send_response(status)
+        self.send_response(200 if self.path == "/moved" else status)
+        self.send_header("Location", "/moved")
         self.send_header("Content-Length", str(len(answer)))
         self.end_headers()
         self.wfile.write(answer)

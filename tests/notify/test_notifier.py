@@ -23,6 +23,7 @@ class Site:
         self.clock, self.ids = self.world.clock, count()
         self.leader, self.etcd_up, self.running = "orch-1", True, {}
         self.sent, self.attempts, self.failing, self.hanging = [], [], set(), set()
+        self.rejected_type = ""
         self.show("OK")
         self.configure("phone", "mail")
         self.start("orch-1")
@@ -82,6 +83,9 @@ class Site:
             self.attempts.append(job.receiver)
             while job.receiver in self.hanging:
                 await asyncio.sleep(0.001)
+            if job.message.get("type") == self.rejected_type:
+                yield Result(job.receiver, "HTTP status 400", rejected=True)
+                continue
             if job.receiver not in self.failing:
                 self.sent.append(job)
             yield Result(job.receiver, "HTTP status 500" if job.receiver in self.failing else "")
@@ -249,6 +253,16 @@ async def test_retries_are_bounded_and_visible_and_no_url_is_stored_or_logged(si
     await site.run(7200, 3600)
     assert len(site.attempts) == attempts
     assert site.report("mail").items() >= {"queued": 0, "dropped": 1}.items()
+
+
+async def test_a_rejected_message_holds_no_later_one_back(site):
+    site.rejected_type = "warning"
+    site.show("DEGRADED", dead=["gw-b"])
+    await site.run(600, 10)
+    assert site.report("phone").items() >= {"queued": 0, "dropped": 1, "error": "HTTP status 400"}.items()
+    site.show("OUTAGE")
+    await site.run(6)
+    assert site.verdicts() == ["OUTAGE"]
 
 
 async def test_a_heartbeat_stops_unless_the_status_is_ok(site):

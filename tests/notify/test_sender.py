@@ -1,5 +1,7 @@
 """The sender process, against receivers on loopback."""
 
+import html
+import re
 import socket
 import ssl
 from dataclasses import replace
@@ -77,8 +79,8 @@ def chats(web, monkeypatch):
     monkeypatch.setattr(telegram.NotifyTelegram, "notify_url", f"{web.url}/bot")
     monkeypatch.setattr(discord.NotifyDiscord, "notify_url", f"{web.url}/discord")
 
-    def send(url):
-        assert sender.run(Job("send", "chat", url, HOSTILE)).error == ""
+    def send(url, content=HOSTILE):
+        assert sender.run(Job("send", "chat", url, content)).error == ""
         return web.requests[-1].json
 
     return send
@@ -95,6 +97,23 @@ def test_markup_and_mentions_stay_text_in_chats(chats):
     discord = chats(f"discord://{'1' * 24}/{'a' * 64}")
     assert "allow_mentions" not in discord
     assert "@everyone" not in discord["content"] and "](" not in discord["content"]
+
+
+def test_a_long_message_is_cut_to_the_services_limit(chats):
+    long = message(replace(EVENT, reasons=("<&> " * 150,) * 8))
+    discord = chats(f"discord://{'1' * 24}/{'a' * 64}", long)["content"]
+    telegram = html.unescape(re.sub("</?b>", "", chats("tgram://123456789:abcdefg_hijklmnop/12345", long)["text"]))
+    for text, limit in ((discord, 2000), (telegram.replace("\r\n", "\n"), 4096)):
+        assert limit - 100 < len(text) <= limit
+        assert text.startswith(long["title"]) and text.endswith("...")
+
+
+@pytest.mark.parametrize(("status", "rejected"), [(301, False), (400, True), (429, False)])
+async def test_a_redirect_is_no_delivery_and_only_a_bad_request_is_final(web, status, rejected):
+    web.status = status
+    urls = web.url, f"json://127.0.0.1:{web.port}/", f"ntfy://127.0.0.1:{web.port}/topic?mode=private"
+    jobs = [Job("send", url, url, message(EVENT)) for url in urls]
+    assert [(x.error, x.rejected) async for x in run_jobs(jobs, 60)] == [(f"HTTP status {status}", rejected)] * 3
 
 
 async def test_errors_name_the_cause_and_no_part_of_the_url(web):
