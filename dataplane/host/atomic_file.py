@@ -5,6 +5,7 @@ one and renames it.
 """
 
 import os
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -51,7 +52,8 @@ def _write(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None,
         try:
             if owner is not None:
                 os.fchown(descriptor, *owner)
-            os.fchmod(descriptor, mode)  # whatever the process's umask is
+            if stat.S_IMODE(os.fstat(descriptor).st_mode) != mode:  # a network share may refuse every chmod
+                os.fchmod(descriptor, mode)  # whatever the process's umask is
             append(descriptor, content, durable=durable)
         except BaseException:
             os.unlink(temporary, dir_fd=directory)

@@ -1,6 +1,7 @@
 """`bgplb backup`: save a server's state in one file."""
 
 import asyncio
+import errno
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -12,6 +13,7 @@ from orchestrator.cli.environment import CliError, Environment, Exit, environmen
 from orchestrator.cli.init import root_access
 
 STANDARD_STREAM = "-"
+MOUNT_ADVICE = "mount it with file_mode=0600 (SMB) or fmask=0177 (FAT)"
 
 
 def backup(
@@ -30,7 +32,6 @@ def backup(
     """
     env = environment(ctx)
     with host_setup.as_root(env):
-        from dataplane.host import atomic_file
         from orchestrator.site.backup.archive import BadBackup, pack, unpack
         from orchestrator.site.backup.create import collect
         from orchestrator.site.backup.restore import require_finished
@@ -49,11 +50,26 @@ def backup(
                 text = f"{file} was not written, because the backup could not be restored: {error}"
                 raise CliError(Exit.CHECK_FAILED, text) from error
             if file != STANDARD_STREAM:
-                atomic_file.write(Path(file), data)
+                _save(Path(file), data)
                 print(f"{file}: backup of {server.name}, {len(data) // 1000 + 1} kB; it holds the CA's key")
                 return
         sys.stdout.buffer.write(data)  # outside the lock: the reader may be slow
         sys.stdout.buffer.flush()
+
+
+def _save(path: Path, data: bytes) -> None:
+    """Write the file. A network share or a FAT disk may refuse or ignore its mode."""
+    from dataplane.host import atomic_file
+
+    try:
+        atomic_file.write(path, data)
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.EOPNOTSUPP):
+            raise
+        text = f"{path}: {error.strerror}. If its file system has no modes, {MOUNT_ADVICE}, or use 'backup - > FILE'"
+        raise CliError(Exit.CHECK_FAILED, text) from error
+    if (mode := path.stat().st_mode & 0o777) & 0o044:
+        _warn(f"other users can read {path}, because its file system gave it mode {mode:04o}; {MOUNT_ADVICE}")
 
 
 def _warn(text: str) -> None:

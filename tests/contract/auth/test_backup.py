@@ -1,6 +1,7 @@
 """A backup is loaded into a real etcd of each version, and `bgplb backup` reads it out again."""
 
 import asyncio
+import errno
 import os
 import stat
 from dataclasses import replace
@@ -150,6 +151,32 @@ def test_a_failed_backup_keeps_the_last_good_one(etc):
     os.mkfifo(fifo := etc.parent / "fifo")
     for wrong in (fifo, etc.parent, etc / "backup", etc.parent / "missing/backup"):
         assert invoke(etc, f"backup {wrong}")[0] == Exit.BAD_INPUT
+
+
+def test_a_destination_whose_mount_options_set_the_mode(etc, monkeypatch):
+    def back_up_to(mode, chmod):
+        def create(path, flags, wanted=0o777, **options):
+            descriptor = real_open(path, flags, wanted, **options)
+            if path == ".share.new":
+                os.chmod(descriptor, mode)
+            return descriptor
+
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "open", create)
+            patch.setattr(os, "fchmod", chmod)
+            return invoke(etc, f"backup {etc.parent}/share")
+
+    def refuse(*arguments):
+        raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+
+    real_open = os.open
+    load(etc)
+    code, output = back_up_to(0o755, refuse)
+    assert code == Exit.CHECK_FAILED and "file_mode=0600" in output and not (etc.parent / "share").exists()
+    code, output = back_up_to(0o600, refuse)
+    assert code == 0 and "warning" not in output
+    code, output = back_up_to(0o755, lambda *arguments: None)
+    assert code == 0 and "other users can read" in output
 
 
 def test_only_roots_links_are_followed(etc):
