@@ -56,6 +56,8 @@ class Site(QuickStart):
 
     def point_name_at(self, address: str, *hosts: str) -> None:
         for name in hosts:
+            # gRPC also asks DNS for an IPv6 address. This refuses at once, where an unreachable server times out.
+            self[name].write("/etc/resolv.conf", "nameserver 127.0.0.1\n")
             self[name].write("/etc/hosts", f"127.0.0.1 localhost {self[name].name}\n{address} {NAME}\n")
 
     def on_gateways(self, command: str) -> None:
