@@ -23,7 +23,7 @@ from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import KeyValue, Refused
 from orchestrator.version import build_version
 
-HOST_FILES = (firewall.ADDED, "firewall.closed.json", "suspended", PROGRESS)
+HOST_FILES = (firewall.ADDED, firewall.CLOSED, "suspended", PROGRESS)
 """These describe what was done to this host, and would be wrong on another."""
 MAX_DEPTH = 16
 

@@ -19,7 +19,7 @@ from orchestrator.site.gateway_lists import edit_group, set_tunnel, valid_manife
 from orchestrator.site.join.access import Access
 from orchestrator.site.join.cluster_admission import ClusterAdmission
 from orchestrator.site.join.protocol import KEY_ID_DIGITS, Applicant, Denied, JoinReply, JoinRequest, read_csr, user_of
-from orchestrator.site.join.registry import Member, Records, Registry
+from orchestrator.site.join.registry import NEW_TOKEN, Member, Records, Registry
 from orchestrator.site.server import LABEL_COMMAND, RECORDS, Server, read_server
 from orchestrator.store.auth import ROOT
 from orchestrator.store.certificates import CA, Authority
@@ -58,6 +58,8 @@ class Admission:
         name, member, token = applicant.name, records.gateways.get(applicant.name), None
         if any(key.startswith(applicant.key[:KEY_ID_DIGITS]) for key in records.revoked):
             raise Denied(f"{name} was removed from the site; to join again, run 'bgplb reset' on it first")
+        if member is None and not request.token_id:
+            raise Denied(f"the server does not know {name}, as after a restore from an older backup; {NEW_TOKEN}")
         if member is None or member.key != applicant.key:
             token = records.authorise(request.token_id, request.token_secret, name, self._today())
             member = Member(applicant.key)
