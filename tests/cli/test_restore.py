@@ -78,6 +78,7 @@ BAD = {
     "no CA key": (repacked({"etc/site/pki/ca.key": None}), "it lacks etc/site/pki/ca.key"),
     "another CA key": (repacked({"etc/site/pki/ca.key": lambda _: BACKUP.read("site/pki/root.key")}), "and its key"),
     "unknown setting": (repacked({"etc/site/site.yaml": lambda data: data + b"colour: red\n"}), "colour"),
+    "newer manifest": (repacked({"etc/manifests/gateways.yaml": lambda data: data + b"  colour: red\n"}), "colour"),
     "bad registry": (repacked({"etc/join/registry.json": lambda _: b"["}), "registry.json"),
     "absolute path": (repacked(extra=("/etc/x", tarfile.REGTYPE)), "a path below etc/"),
     "parent path": (repacked(extra=("etc/../x", tarfile.REGTYPE)), "a path below etc/"),

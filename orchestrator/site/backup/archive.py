@@ -19,7 +19,10 @@ import msgspec
 from fsm.wording import shown
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError
+from orchestrator.intent.folder import SUFFIXES
+from orchestrator.intent.loader import read_intent
 from orchestrator.site.description import Site
+from orchestrator.site.host_bundle import MANIFESTS
 from orchestrator.site.install import RECORD, Record
 from orchestrator.site.join.access import KEYS, principal_for
 from orchestrator.site.join.registry import FILE as REGISTRY
@@ -41,6 +44,7 @@ MAX_BYTES = 256 << 20
 MAX_VALUE_BYTES = 1 << 20
 """The largest etcd value, and the size at which a restore starts another transaction. etcd allows 1.5 MiB."""
 _MAX_NAME_BYTES, _MAX_PATH_BYTES = 250, 1024
+_SUFFIXES = (*SUFFIXES, ".json")
 _GZIP = b"\x1f\x8b"
 
 
@@ -54,6 +58,8 @@ class Header(msgspec.Struct, frozen=True):
     format: Annotated[int, msgspec.Meta(ge=1)]
     version: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,9}(\.[0-9]{1,9})*[.+a-z0-9]{0,64}\Z")]
     created: Annotated[datetime, msgspec.Meta(tz=True)]
+    manifests_valid: bool = True
+    """Whether that version accepted the manifests. If not, they are restored for the operator to correct."""
 
 
 class _Format(msgspec.Struct):
@@ -102,6 +108,17 @@ class Backup:
     def site(self) -> Site:
         """Return the site file's content. Raises BadBackup and ConfigError."""
         return parse(self.read(SITE_FILE), Site, f"{FILES}/{SITE_FILE}")
+
+
+def manifest_problem(files: Mapping[str, Entry]) -> str:
+    """Return the first error in the manifests among a backup's `files`, or ""."""
+    paths = ((PurePosixPath(name), entry.data) for name, entry in files.items())
+    manifests = {
+        path.name: data
+        for path, data in paths
+        if data is not None and str(path.parent) == MANIFESTS and path.suffix in _SUFFIXES and path.name[0] != "."
+    }
+    return next(map(str, read_intent(manifests, f"{FILES}/{MANIFESTS}").problems), "")
 
 
 def pack(backup: Backup) -> bytes:
@@ -233,6 +250,9 @@ def _check_files(backup: Backup) -> None:
         raise BadBackup(f"its site file is not valid: {error.problems[0]}") from None
     if site.join is None or len(site.orchestrators) > 1:
         raise BadBackup("not the backup of a single server that 'bgplb init' has set up")
+    if backup.header.manifests_valid and not site.kubernetes and (problem := manifest_problem(backup.files)):
+        fix = f"install bgplb {backup.header.version}, which made it, or correct that file in the archive"
+        raise BadBackup(f"this version rejects a manifest: {problem}; {fix}")
     stem = PurePosixPath(SITE_FILE).with_name("pki") / CA
     try:
         Authority(CA, backup.header.created, 0, (backup.read(f"{stem}.pem"), backup.read(f"{stem}.key")))

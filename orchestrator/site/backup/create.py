@@ -12,9 +12,8 @@ from pathlib import Path
 
 from dataplane.host.atomic_file import NO_LINK
 from fsm.wording import shown
-from orchestrator.intent.folder import read_now
 from orchestrator.site import firewall
-from orchestrator.site.backup.archive import FORMAT, MAX_BYTES, Backup, Entry, EtcdContent, Header
+from orchestrator.site.backup.archive import FORMAT, MAX_BYTES, Backup, Entry, EtcdContent, Header, manifest_problem
 from orchestrator.site.backup.restore import PROGRESS
 from orchestrator.site.join.access import KEYS, Access
 from orchestrator.site.join.registry import Registry
@@ -41,9 +40,9 @@ async def collect(etc: Path, server: Server, access: Access, now: datetime, warn
         files = _read_files(etc, warn)
     if KEYS.meta not in etcd.keys and not (server.kubernetes and records.cluster is None):
         raise Refused("etcd is empty, so there is nothing to back up; 'bgplb status' says why")
-    if not server.kubernetes and (problems := read_now(server.manifests).problems):
-        warn(f"a restore will stop until you correct this manifest: {problems[0]}")
-    return Backup(Header(FORMAT, build_version(), now.replace(microsecond=0)), etcd, files)
+    if problem := "" if server.kubernetes else manifest_problem(files):
+        warn(f"a restore will stop until you correct this manifest: {problem}")
+    return Backup(Header(FORMAT, build_version(), now.replace(microsecond=0), not problem), etcd, files)
 
 
 async def _list(access: Access) -> Iterable[KeyValue]:
