@@ -113,7 +113,8 @@ def pack(root: Path, stanza: str, version: str, committed_s: int) -> None:
     (control / "control").write_text(text.replace("@version@", version).strip() + "\n")
     for script in HERE.glob(f"{SCRIPTS.get(name, name)}.p*"):
         made = control / script.suffix[1:]
-        made.write_text(script.read_text().replace("@role@", ROLES.get(name, "")))
+        text = script.read_text().replace("@functions@\n", (HERE / "functions.sh").read_text() + "\n")
+        made.write_text(text.replace("@role@", ROLES.get(name, "")))
         made.chmod(0o755)
     for path in (root, *root.rglob("*")):
         os.utime(path, (committed_s, committed_s), follow_symlinks=False)

@@ -50,12 +50,14 @@ def test_a_shell_takes_each_script(script: Path) -> None:
     text = script.read_text()
     assert text.startswith("#!/bin/sh\n")
     assert "\nset -e\n" in text
-    done = subprocess.run(["sh", "-n", str(script)], capture_output=True, text=True)
+    text = text.replace("@functions@\n", (FOLDER / "functions.sh").read_text())
+    done = subprocess.run(["sh", "-n"], input=text, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_no_script_enables_or_starts_anything() -> None:
-    assert len(SCRIPTS) == 8
+def test_no_script_enables_or_starts_anything_itself() -> None:
+    """Only `resume_units` does, and only the units that an earlier removal has disabled."""
+    assert len(SCRIPTS) == 9
     for script in SCRIPTS:
         spoken = re.sub(r"echo .*", "", script.read_text())
         assert not re.search(r"systemctl.* (start|restart|try-restart|enable|preset|unmask)\b", spoken), script.name
