@@ -9,6 +9,7 @@ from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.redundancy import remember
 from fsm.types import Judgement
 from fsm.witness import GatewayView
+from orchestrator.cli.expose.progress import outcome
 from orchestrator.doctor.members import check_others
 from orchestrator.status import view
 from orchestrator.status.verdict import displayed_states, verdict
@@ -91,6 +92,8 @@ async def test_a_service_on_one_of_two_gateways_is_owned_by_it_and_ok(gateway):
     assert world.state() == ("ActiveHealthy", gateway)
     assert (found["word"], conditions(world), fixes(world)) == ("OK", {"ServiceAbsent"}, [])
     assert f"the health check fails on {other(gateway)}" in found["notes"][0]
+    exposed = outcome(status(world), CHECKED)
+    assert (exposed.state, exposed.reasons) == ("served", ()) and other(gateway) in exposed.absent
 
 
 async def test_the_only_gateway_with_the_service_is_the_cause_of_the_outage_and_gets_the_pool_back():
