@@ -315,6 +315,9 @@ class PoolSteering(Duty):
         await self.tunnels.ensure(base)
         if self.tunnels.endpoints != self.state.endpoints:
             self.kept.soon(replace(self.state, endpoints=self.tunnels.endpoints))
+        if silent := self.tunnels.silent(self._clock.now()):
+            async with self.shell.turn:
+                await self.tunnels.reset(silent)
         self._problems.exactly("tunnel", self.tunnels.problems)
         with self._problems.contained("steering"):
             async with self.shell.turn:
