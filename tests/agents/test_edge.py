@@ -12,7 +12,7 @@ from birdctl.errors import BirdUnreachable
 from dataplane.diff import AddRoute, DeleteLink, DeleteRoute, ReplaceRoute
 from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.model import TABLE_MAIN, Link, Route
-from dataplane.wireguard.port import PeerUpdate
+from dataplane.wireguard.port import PeerState, PeerUpdate
 from orchestrator.agents.edge import controller as edge_module
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError
@@ -446,3 +446,32 @@ async def test_a_failed_kernel_call_is_tried_again_until_it_holds(world: EdgeWor
         world.kernel.failing = None
         report = await world.confirmed(command("gw-b", 2))
         assert report.error == ""
+
+
+async def test_a_silent_peer_is_recreated_once_with_its_prefixes(world: EdgeWorld) -> None:
+    """That makes WireGuard forget the date of its last handshake."""
+
+    def peer() -> PeerState:
+        return world.wireguard._devices["bgplb-g0"].peers[key_of("gw-a")]
+
+    async def pass_after(seconds: float, rx_bytes: int | None = None) -> None:
+        if rx_bytes is not None:
+            heard = replace(peer(), rx_bytes=rx_bytes, last_handshake_s=5.0, endpoint="198.51.100.1:4000")
+            world.wireguard._devices["bgplb-g0"].peers[key_of("gw-a")] = heard
+        agent.tunnels._activity = {lane: (rx, at_s - seconds) for lane, (rx, at_s) in agent.tunnels._activity.items()}
+        await agent.prepare()
+
+    def resets() -> int:
+        return sum(update.remove for _, updates in world.wireguard.calls for update in updates)
+
+    async with serving(world):
+        agent = world.agent
+        for rx_bytes in (100, 200):
+            await pass_after(60, rx_bytes)
+        before = peer()
+        assert resets() == 0 and PREFIX in before.allowed_ips
+        for _ in range(3):
+            await pass_after(60)
+        assert resets() == 1
+        assert peer() == replace(before, rx_bytes=0, last_handshake_s=None)
+        assert agent.tunnels.handshakes["gw-a"] == 5.0
