@@ -117,7 +117,7 @@ def test_interrupt_repeat_renew_remove_and_reset(hosts: dict[str, Host]) -> None
         before = host.read(f"/etc/bgplb/{name}.pem")
         host.type("""systemctl is-active bgplb-renew.timer
             sed -i 's/ renew$/ renew --force/' /etc/systemd/system/bgplb-renew.service; systemctl daemon-reload
-            systemctl start bgplb-renew || { journalctl -u bgplb-renew; false; }""")
+            systemctl restart bgplb-renew || { journalctl -u bgplb-renew; false; }""")
         assert host.read(f"/etc/bgplb/{name}.pem") != before
     served = server.type("openssl s_client -connect 10.0.0.4:2379 </dev/null || true")
     assert server.read("/etc/bgplb/etcd-server.pem") in served
