@@ -17,6 +17,8 @@ from tests.lab.home import ECHO, home_lab
 pytestmark = pytest.mark.lab
 
 GATEWAYS, COPY = ("gw-a", "gw-b"), "gw-c"
+UNSETTLED = "probes not settled"
+"""For a minute after its tunnel's outage, a gateway is no standby."""
 SAY_NAME = """
 import contextlib, socket
 server = socket.create_server(("", 8081))
@@ -111,34 +113,6 @@ def test_tunnels_recover_from_a_dead_nat_entry(lab, old, new, directions):
     until("service", lambda: lab.ask() == "hello")
 
 
-def renumber(lab, host, address):
-    lab.batch(host, ["address flush dev lan0 scope global", f"address add {address}/24 dev lan0"])
-    lab.batch(host, [f"route replace default via {ROUTER_ADDRESS}"])
-
-
-def test_gateways_follow_dhcp_and_never_publish_the_device_that_gets_their_old_address(lab):
-    def move(old, new):
-        for host, number in zip(GATEWAYS, new, strict=True):
-            renumber(lab, host, f"{NETWORK}.{number}")
-        lab.batch(SERVICE_HOST, [f"address add {NETWORK}.{number}/24 dev lan0" for number in old])
-
-    answers = set()
-    move((11, 12), (31, 32))
-    until("a gateway's answer", lambda: answers.add(lab.ask(80)) or answers & set(GATEWAYS))
-    assert SERVICE_HOST not in answers
-    lab.wait_until_ok()
-    assert f"now has {NETWORK}.31" in lab.bgplb("doctor", on="gw-a").stdout
-
-    for host in GATEWAYS:  # the kernel alone must keep that promise too
-        lab.command(host, {"cmd": "kill", "name": "node-agent", "hold": True})
-    move((31, 32), (41, 42))
-    until("the tunnels", lambda: lab.ask() == "hello")
-    assert lab.ask(80) == ""
-    for host in GATEWAYS:
-        lab.command(host, {"cmd": "start", "name": "node-agent"})
-    until("a gateway's answer", lambda: lab.ask(80) in GATEWAYS)
-
-
 def test_a_pool_address_in_the_servers_own_network_is_refused(lab):
     neighbour = lab.machine("etcd-1").management
     pool = yaml.safe_load((lab.disk_folder / "manifests/expose-tcp-443.yaml").read_text())
@@ -167,3 +141,31 @@ def test_a_copy_of_a_gateway_is_kept_out_and_named(lab):
     assert conversations.survived()
     assert lab.owner() == owner
     lab.power_off(COPY)
+
+
+def renumber(lab, host, address):
+    lab.batch(host, ["address flush dev lan0 scope global", f"address add {address}/24 dev lan0"])
+    lab.batch(host, [f"route replace default via {ROUTER_ADDRESS}"])
+
+
+def test_gateways_follow_dhcp_and_never_publish_the_device_that_gets_their_old_address(lab):
+    def move(old, new):
+        for host, number in zip(GATEWAYS, new, strict=True):
+            renumber(lab, host, f"{NETWORK}.{number}")
+        lab.batch(SERVICE_HOST, [f"address add {NETWORK}.{number}/24 dev lan0" for number in old])
+
+    answers = set()
+    move((11, 12), (31, 32))
+    until("a gateway's answer", lambda: answers.add(lab.ask(80)) or answers & set(GATEWAYS))
+    assert SERVICE_HOST not in answers
+    until("the preconditions", lambda: all(set(g["not_ready"]) <= {UNSETTLED} for g in lab.status()["gateways"]))
+    assert f"now has {NETWORK}.31" in lab.bgplb("doctor", on="gw-a").stdout
+
+    for host in GATEWAYS:  # the kernel alone must keep that promise too
+        lab.command(host, {"cmd": "kill", "name": "node-agent", "hold": True})
+    move((31, 32), (41, 42))
+    until("the tunnels", lambda: lab.ask() == "hello")
+    assert lab.ask(80) == ""
+    for host in GATEWAYS:
+        lab.command(host, {"cmd": "start", "name": "node-agent"})
+    until("a gateway's answer", lambda: lab.ask(80) in GATEWAYS)
