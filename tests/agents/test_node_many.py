@@ -51,10 +51,11 @@ async def test_a_change_of_owner_touches_only_its_pool(tmp_path: Path, monkeypat
 async def test_reconcile_passes_do_not_follow_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = NodeWorld(tmp_path)
     async with gateway(world) as agent:
-        for name, value in {"FEW_RECORDS": 50, "REST_PER_RECORD_S": 60.0, "PAUSE_FACTOR": 10**9}.items():
-            monkeypatch.setattr(bursts, name, value)
         world.tell(*POOLS.items())
         await eventually(lambda: any(r.source == "198.18.0.0/26" for r in world.kernel.state.rules), "their rules")
+        for name, value in {"FEW_RECORDS": 50, "REST_PER_RECORD_S": 60.0, "PAUSE_FACTOR": 10**9}.items():
+            monkeypatch.setattr(bursts, name, value)
+        agent.shell.wake.set()
         await asyncio.sleep(0.1)
         agent.shell.wake.set()
         await asyncio.sleep(0.1)
