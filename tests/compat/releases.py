@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-RELEASES = ("7da83a8", "ab92f21")
+RELEASES = ("7da83a8", "ab92f21", "efdd1f7")
 """Oldest first."""
 PREVIOUS = os.environ.get("BGPLB_FROM", RELEASES[-1])
 """The commit that the rolling upgrade tests start from."""

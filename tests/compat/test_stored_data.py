@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 
 from fsm.records import AgentBase
+from fsm.records.telemetry import TrafficReport, TunnelsReport
 from orchestrator.agents.edge.journal import Delta, EdgeJournal
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.node.egress_state import EgressState
@@ -13,7 +14,7 @@ from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.validation import sound_fence, sound_pools
 from orchestrator.daemon.state_file import load
 from orchestrator.intent.folder import read_now
-from orchestrator.store.admission import admit
+from orchestrator.store.admission import admit, admit_as
 from orchestrator.store.generation import FORMAT, Memory
 from orchestrator.store.keys import Keys
 from orchestrator.store.migrations import FORMAT_1_VERSION, NO_GROUP, legacy_config_owner
@@ -27,6 +28,7 @@ KEYS = Keys()
 OLDEST = SITES["7da83a8"]
 LEGACY = {key: agent for key in OLDEST.store if (agent := legacy_config_owner(KEYS, key))}
 STATE_FILES = {"edge.json": EdgeState, "node.json": NodeState, "egress.json": EgressState, "store.json": Memory}
+TELEMETRY = {"traffic": TrafficReport, "tunnels": TunnelsReport}
 each_site = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
 
 
@@ -47,7 +49,8 @@ def stored_format(plane):
 
 def assert_migrated(plane, site):
     store = {key: kv.value.decode() for key, kv in plane.durable().items()}
-    assert json.loads(store[KEYS.meta]) == json.loads(site.store[KEYS.meta]) | {"format": FORMAT, "restored_ms": 0}
+    defaults, meta = {"restored_ms": 0}, json.loads(site.store[KEYS.meta])
+    assert defaults | json.loads(store[KEYS.meta]) == defaults | meta | {"format": FORMAT}
     assert store.keys() >= site.store.keys() - site.leased - LEGACY.keys()
     assert not store.keys() & LEGACY.keys()
     for key, text in site.store.items():
@@ -74,7 +77,9 @@ def test_every_release_has_a_fixture():
 @each_site
 def test_every_record_is_read_with_all_its_fields(site):
     for key in site.store.keys() - LEGACY.keys():
-        if record := admit(KEYS.parse(key), key, site.store[key].encode()):
+        if key.startswith(KEYS.observed_all_prefix) and (type_ := TELEMETRY.get(key.rpartition("/")[2])):
+            assert_whole(admit_as(type_, key, site.store[key].encode()), site.store[key])
+        elif record := admit(KEYS.parse(key), key, site.store[key].encode()):
             assert_whole(record, site.store[key])
         else:
             assert key.startswith((KEYS.meta, KEYS.leader, KEYS.epoch_counter, KEYS.heartbeats_prefix))

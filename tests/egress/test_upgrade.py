@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from bgplb_lab import usermode
 
-from tests.compat.releases import PREVIOUS, install
+from tests.compat.releases import install
 from tests.lab.versions import other_version
 from tests.pinned import pinned
 
@@ -26,7 +26,7 @@ def test_no_tenant_loses_a_packet_in_an_upgrade_or_downgrade(tmp_path: Path) -> 
         assert (way["missed"], way["lost"], way["reset"], way["hung"]) == (0, 0, 0, 0), way
 
 
-def test_a_compute_node_on_the_previous_release_keeps_its_routes(tmp_path: Path) -> None:
+def test_a_compute_node_that_reports_no_policy_state_keeps_its_routes(tmp_path: Path) -> None:
     pinned(usermode.KERNEL)
-    argv = (sys.executable, "-m", "tests.egress.mixed_versions", install(PREVIOUS, tmp_path / "other"))
+    argv = (sys.executable, "-m", "tests.egress.mixed_versions", install("ab92f21", tmp_path / "other"))
     assert usermode.run(argv, tmp_path / "results", print, WITHIN_S) == 0

@@ -78,9 +78,16 @@ def agent_json_keys(lab: Lab) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("source", ["folder", pytest.param("kubernetes", marks=pytest.mark.chaos)])
-def test_upgrade_from_the_previous_release_and_rollback(tmp_path: Path, source: str) -> None:
-    with released_site(PREVIOUS, tmp_path, kubernetes=source == "kubernetes") as lab:
+@pytest.mark.parametrize(
+    ("commit", "source"),
+    [
+        (PREVIOUS, "folder"),
+        pytest.param(PREVIOUS, "kubernetes", marks=pytest.mark.chaos),
+        *(pytest.param(commit, "folder", marks=pytest.mark.chaos) for commit in RELEASES[1:-1]),
+    ],
+)
+def test_upgrade_from_a_release_and_rollback(tmp_path: Path, commit: str, source: str) -> None:
+    with released_site(commit, tmp_path, kubernetes=source == "kubernetes") as lab:
         previous, keys = versions(lab), agent_json_keys(lab)
         upgrade(lab)
         assert keys <= agent_json_keys(lab)
