@@ -116,7 +116,8 @@ class Registration:
         while True:
             try:
                 await self.recollection.recognise(self._store)
-                await self._defer()
+                if self.defers:
+                    await self._defer()
                 if self._session.lease_id == 0:
                     await self._session.open()
                 if await self._claim():
@@ -131,10 +132,14 @@ class Registration:
             await self._clock.sleep(RETRY_S)
 
     async def _defer(self) -> None:
-        if self.defers and await is_renewed(self._store, self._keys.agent(self._role, self._name), self._clock):
+        """Raise NameTaken if a copy of this installation is registered. `_claim` refuses all other installations."""
+        key, instance = self._keys.agent(self._role, self._name), self._describe().instance
+        kv = await self._store.get(key)
+        same = kv is not None and await self._registrant(kv, instance) == instance
+        if same and await is_renewed(self._store, key, self._clock):
             raise NameTaken(
-                f"{self._role} {self._name}: another installation of this name is alive; "
-                "give this one another name, or stop the other and wait until its lease ends"
+                f"{self._role} {self._name}: another host runs a copy of this installation ({instance}); "
+                "run 'bgplb reset' on one of them"
             )
         self.defers = False
 
