@@ -14,11 +14,12 @@ from dataplane.host.readable import Readable
 from dataplane.probe.connect import handshake
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.service import path_error
-from fsm.records.forwarding import EVERY_PORT, HOST, NO_CHECK, Forward, socket_text
+from fsm.records.forwarding import CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, socket_text
 
 PORTS_PER_ATTEMPT = 32
-_ICMP_WAIT_SHARE = 1 / 3
-"""The part of the timeout for which a UDP port that need not reply may still be rejected."""
+_WAIT_SHARE = 1 / 3
+"""The part of the timeout for which a service that need not reply may still reject a check."""
+_GREETING_BYTES = 4096
 _MAX_FORMER_BACKENDS = 8
 
 _Endpoint = tuple[str, int]
@@ -92,9 +93,11 @@ class ForwardProbe:
         must_reply = tcp or bool(forward.udp_request)
         try:
             if not tcp:
-                await self._datagram(port, timeout_s if must_reply else timeout_s * _ICMP_WAIT_SHARE)
+                await self._datagram(port, timeout_s if must_reply else timeout_s * _WAIT_SHARE)
                 return ""
             async with self._slots:
+                if forward.check == CONNECT:
+                    return "" if await self._stays_open(port, timeout_s) else "closed at once, without a response"
                 source = await handshake(forward.address, port, timeout_s, namespace=self._namespace)
         except TimeoutError:
             return "no reply" if must_reply else None
@@ -106,6 +109,21 @@ class ForwardProbe:
             return str(error)
         stalled = self._local and forward.check != HOST and await self._is_stalled(source, port)
         return "clients are waiting, but the program accepts no connection" if stalled else ""
+
+    async def _stays_open(self, port: int, timeout_s: float) -> bool:
+        """Connect, and return whether the service sends something or waits. A proxy without its program does neither.
+
+        Raises OSError if the connection fails or is reset.
+        """
+        loop, forward = asyncio.get_running_loop(), self._forward
+        with entered(self._namespace):
+            sock = socket.socket(socket.AF_INET if forward.version == 4 else socket.AF_INET6)
+        with sock:
+            sock.setblocking(False)
+            await asyncio.wait_for(loop.sock_connect(sock, (forward.address, port)), timeout_s * (1 - _WAIT_SHARE))
+            with suppress(TimeoutError):
+                return bool(await asyncio.wait_for(loop.sock_recv(sock, _GREETING_BYTES), timeout_s * _WAIT_SHARE))
+        return True
 
     async def _is_stalled(self, source: _Endpoint, port: int) -> bool:
         """Return whether the handshake from `source` was answered by a local socket whose program accepts nothing.

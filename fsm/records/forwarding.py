@@ -4,7 +4,7 @@ from dataclasses import astuple, dataclass
 from functools import lru_cache
 from hashlib import sha256
 
-EVERY_PORT, FIRST_PORT, HOST, NO_CHECK = "EveryPort", "FirstPort", "Host", "None"
+EVERY_PORT, FIRST_PORT, CONNECT, HOST, NO_CHECK = "EveryPort", "FirstPort", "Connect", "Host", "None"
 """The values of `Forward.check`."""
 CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S = 2, 60
 """The default and the longest time between two attempts of a health check."""

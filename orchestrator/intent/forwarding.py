@@ -25,7 +25,7 @@ REQUEST_RULE = "1 to 512 bytes in hexadecimal, such as 70696e67"
 ASCENDING = "at least port"
 SAME_FAMILY = "of the same IP version as address"
 SHIFTED = f"equal to port, or the start of at most {MAX_SHIFTED} ports that end at or below 65535"
-UDP_ONLY = "left out unless protocol is UDP and check is EveryPort or FirstPort"
+UDP_ONLY = "left out unless protocol is UDP and check is neither Host nor None"
 
 
 def unicast(text: str) -> str:
@@ -130,10 +130,11 @@ class ForwardSpec(_Ports):
         "Use the gateway's address as the source, so that a service on another host replies to the gateway",
         allowed="true or false",
     )
-    check: Literal["EveryPort", "FirstPort", "Host", "None"] = setting(
+    check: Literal["EveryPort", "FirstPort", "Connect", "Host", "None"] = setting(
         "EveryPort",
-        "Which ports must be open. Host: none, for ports that the service opens on demand. None: check nothing",
-        allowed="EveryPort, FirstPort, Host or None",
+        "Which ports must be open. Connect: the first, and its program must not close a TCP connection at once. "
+        "Host: none, for ports that the service opens on demand. None: check nothing",
+        allowed="EveryPort, FirstPort, Connect, Host or None",
     )
     check_interval_seconds: int = setting(
         CHECK_INTERVAL_S,

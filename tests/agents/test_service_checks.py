@@ -275,3 +275,21 @@ def test_the_digest_of_a_released_forward_is_unchanged():
     forward = Forward("10.79.0.1", "tcp", 443, 443, "192.168.1.20", 443)
     assert digest((forward,)) == "3fdc28959e762d9f"
     assert digest((replace(forward, check_interval_s=30),)) != digest((forward,))
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "error"), [("greets", ""), ("waits", ""), ("closes", "closed at once, without a response")]
+)
+async def test_a_connect_check_notices_a_proxy_whose_program_is_dead(behaviour, error):
+    async def serve(reader, writer):
+        if behaviour == "greets":
+            writer.write(b"220 ready\r\n")
+        elif behaviour == "waits":
+            await reader.read()
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        forward = Forward("127.0.0.1", "tcp", port, port, "127.0.0.1", port, check="Connect")
+        found = await ForwardProbe(forward, None, asyncio.Semaphore()).attempt(20 if error else 1.5)
+    assert found == (error and f"127.0.0.1:{port}/tcp: {error}")

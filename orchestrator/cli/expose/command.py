@@ -62,6 +62,7 @@ class Check(StrEnum):
 
     EVERY_PORT = "every-port"
     FIRST_PORT = "first-port"
+    CONNECT = "connect"
     HOST = "host"
     NONE = "none"
 
@@ -104,7 +105,7 @@ def add(
     ipv6: Ipv6 = False,
     check: Annotated[
         Check | None,
-        typer.Option(metavar="WHAT", help="What must be up: every-port (default), first-port or host; none: no check."),
+        typer.Option(metavar="WHAT", help="What must pass: every-port (default), first-port, connect, host or none."),
     ] = None,
     check_interval: Annotated[
         int | None,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from fsm.availability import blocks
 from fsm.records import PathFault, PoolSpec
-from fsm.records.forwarding import CHECK_INTERVAL_S, FIRST_PORT, HOST, NO_CHECK, Forward, PortRule
+from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortRule
 from fsm.types import SERVICE_ABSENT, Probe
 from orchestrator.cli.environment import CliError, Environment, Exit
 from orchestrator.cli.status import status_now
@@ -135,11 +135,11 @@ def check_text(spec: PoolSpec, forward: Forward) -> str:
 
 
 def _port_check_text(forward: Forward) -> str:
-    ports = "the port" if len(forward.ports) == 1 else "the first port" if forward.check == FIRST_PORT else "every port"
+    ports = "the port" if len(forward.ports) == 1 else "every port" if forward.check == EVERY_PORT else "the first port"
     if forward.check == HOST:
         return "only that the host is up"
     if forward.protocol == "tcp":
-        return f"a TCP handshake with {ports}"
+        return f"a TCP connection to {ports}" if forward.check == CONNECT else f"a TCP handshake with {ports}"
     if forward.udp_request:
         return f"a reply from {ports}"
     return f"only that the host is up, and no ICMP error from {ports.replace('every', 'any')}"

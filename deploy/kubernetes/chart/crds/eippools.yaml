@@ -440,13 +440,14 @@ spec:
                         the gateway. Allowed: true or false. Default: true.'
                       type: boolean
                     check:
-                      description: 'Which ports must be open. Host: none, for ports that the service opens on demand. None:
-                        check nothing. Allowed: EveryPort, FirstPort, Host or None. Default: EveryPort.'
+                      description: 'Which ports must be open. Connect: the first, and its program must not close a TCP connection
+                        at once. Host: none, for ports that the service opens on demand. None: check nothing. Allowed: EveryPort,
+                        FirstPort, Connect, Host or None. Default: EveryPort.'
                       type: string
                       maxLength: 253
                       x-kubernetes-validations:
-                      - rule: self in ['EveryPort', 'FirstPort', 'Host', 'None']
-                        message: EveryPort, FirstPort, Host or None
+                      - rule: self in ['EveryPort', 'FirstPort', 'Connect', 'Host', 'None']
+                        message: EveryPort, FirstPort, Connect, Host or None
                     checkIntervalSeconds:
                       description: 'Time between two attempts of the check, in seconds. Three equal results in a row count.
                         Allowed: 1 to 60 seconds. Default: 2.'
@@ -479,7 +480,7 @@ spec:
                     rule: '!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || (self.endPort - self.port
                       < 1024 && self.toPort + self.endPort - self.port <= 65535)'
                   - fieldPath: .udpRequest
-                    message: left out unless protocol is UDP and check is EveryPort or FirstPort
+                    message: left out unless protocol is UDP and check is neither Host nor None
                     rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || !(self.check in [''Host'',
                       ''None''])))'
               proxyNeighbors:
