@@ -66,10 +66,11 @@ async def test_rules_return_once_after_the_firewall_is_reloaded(make_namespace, 
         try:
             await asyncio.sleep(0.3)
             site.run("edge", FIREWALLS[kind])
-            await eventually(lambda: logged, "the rules are restored")
+            await eventually(lambda: len(logged) >= len(rules), "the rules are restored")
         finally:
             watch.cancel()
-        assert logged == [f"restored: {rule}" for rule in rules]
+        # A firewall that is loaded by several commands may get its rules back in several passes.
+        assert sorted(logged) == sorted(f"restored: {rule}" for rule in rules)
         assert firewall.needed(await firewall.listing(edge), openings) == []
         assert await firewall.close(tmp_path, edge) == []
         assert await firewall.restore(tmp_path, edge) == []
