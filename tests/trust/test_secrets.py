@@ -80,6 +80,8 @@ ENROLMENT = ("etcd enroller", "node-agent enrol", "cluster enroller", "cluster r
 """They need a cluster, and are looked behind in `tests/kubernetes`: `test_enrolment.py` and `test_install.py`."""
 IN_PODS = tuple(f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge"))
 """`run` and `purge` are looked behind in `tests/wiring/test_pod.py`; the others read no key of bgplb's."""
+FIREWALL = ("firewall close", "firewall open", "firewall watch")
+"""They read no key, and no file but the list of added rules."""
 HOST_SETUP = (
     "init",
     "join",
@@ -380,7 +382,8 @@ def test_no_secret_comes_out(scene: Scene) -> None:
 
 def test_every_command_is_looked_behind() -> None:
     """A new one has to be put into COMMANDS; the lab's own are looked behind in `tests/lab/test_lab_secrets.py`."""
-    assert {*COMMANDS, *ENROLMENT, *IN_PODS, *HOST_SETUP, *DAEMONS, *(f"{role} cleanup" for role in AGENTS)} == OTHERS
+    cleanups = (f"{role} cleanup" for role in AGENTS)
+    assert {*COMMANDS, *ENROLMENT, *IN_PODS, *FIREWALL, *HOST_SETUP, *DAEMONS, *cleanups} == OTHERS
 
 
 @pytest.mark.chaos
