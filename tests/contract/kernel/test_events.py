@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -188,3 +190,12 @@ async def test_a_reader_that_can_t_go_on_says_so(bench: Bench) -> None:
     bench.events.poll()
     with pytest.raises(KernelRefused, match="route events"):
         await asyncio.wait_for(waiting, 5)
+
+
+def test_netlink_sockets_open_in_an_unprivileged_container():
+    """Root of a user namespace may not use SO_RCVBUFFORCE."""
+    container = ("unshare", "--user", "--map-root-user", "--net")
+    if subprocess.run([*container, "true"], check=False).returncode:
+        pytest.skip("needs user namespaces")
+    program = "from dataplane.conntrack import table; table._open().close()"
+    subprocess.run([*container, sys.executable, "-c", program], check=True, timeout=60)
