@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from ipaddress import ip_address
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -62,7 +63,14 @@ def as_root(env: Environment) -> Iterator[None]:
 def exclusive(env: Environment) -> Iterator[None]:
     """Create the configuration directory, and wait until no other setup command is changing it."""
     env.etc.mkdir(exist_ok=True)
-    descriptor = os.open(env.etc, os.O_RDONLY | os.O_DIRECTORY)
+    with locked_folder(env.etc):
+        yield
+
+
+@contextmanager
+def locked_folder(folder: Path) -> Iterator[None]:
+    """Wait until no other command holds the lock on `folder`, and hold it for the block."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield

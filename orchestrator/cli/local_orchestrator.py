@@ -1,7 +1,5 @@
 """Finds and queries this host's orchestrator, for the commands that change the files beside its configuration."""
 
-import fcntl
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -11,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from orchestrator.cli.environment import CliError, Environment, Exit
+from orchestrator.cli.host_setup import locked_folder
 
 if TYPE_CHECKING:
     from orchestrator.config.orchestrator import OrchestratorConfig
@@ -51,12 +50,8 @@ class LocalOrchestrator:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Wait until no other command is changing the folder."""
-        descriptor = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with locked_folder(self.folder):
             yield
-        finally:
-            os.close(descriptor)
 
 
 @contextmanager
