@@ -144,12 +144,17 @@ def take_apart(program: Program, _go: str, folder: Path) -> Path:
 
 
 def compile_kernel(program: Program, _go: str, folder: Path) -> Path:
-    """Build User-Mode Linux from Debian's kernel source, with the options in `config`."""
+    """Build User-Mode Linux from Debian's kernel source, with the options in `config` and the edit in `dcache.sed`."""
     if missing := missing_packages(False, (f"{program.module}-{program.version}", *NEEDED_FOR_KERNEL)):
         install_packages(missing, LOG)
     name, failure = f"{program.module}-{program.version}", f"cannot build {program.name}"
     run_logged(["tar", "-C", str(folder), "-xf", f"/usr/src/{name}.tar.xz"], LOG, failure)
     tree = folder / name
+    edited, script = tree / "fs" / "dcache.c", HERE / program.folder / "dcache.sed"
+    original = edited.read_bytes()
+    run_logged(["sed", "--in-place", "--file", str(script), str(edited)], LOG, failure)
+    if edited.read_bytes() == original:
+        raise SetupError(f"{failure}: {script} does not match {name}")
     make = ["make", "-C", str(tree), "ARCH=um", f"-j{os.cpu_count()}"]
     run_logged([*make, "x86_64_defconfig"], LOG, failure)
     with (tree / ".config").open("a") as config:
