@@ -66,7 +66,9 @@ def test_checks_pass_on_standbys_where_only_the_session_address_is_translated(wh
 
 def test_a_gateway_without_ipv6_keeps_its_ipv4_pool(whole_lab, healthy):
     def no_ipv6():
-        return "fd7" not in "".join(whole_lab.inside(host, "ip", "-6", "address") for host in (EDGE, OTHER)) or None
+        return (
+            "inet6 fd7" not in "".join(whole_lab.inside(host, "ip", "-6", "address") for host in (EDGE, OTHER)) or None
+        )
 
     state_pool(whole_lab, without_ipv6())
     control.wait_for("IPv6 to leave the tunnels", no_ipv6, WITHIN_S, 0.2)
