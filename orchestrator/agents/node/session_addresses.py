@@ -289,7 +289,8 @@ class SessionAddresses(Duty):
         if self._announcer is None:
             return
         addresses = {address for pool in self._pools.values() for address in pool.addresses}
-        for address in self._lan.due(addresses, self._clock.now()):
+        peers = self._gateway.state.base.lan_peers
+        for address in self._lan.due(addresses, peers, self._clock.now()):
             self._announcer.probe(address)
         users = ((each, "this gateway" if each in self._assigned else self._lan.user(each)) for each in addresses)
         if (taken := {address: user for address, user in users if user}) != self._taken:

@@ -1,6 +1,7 @@
 """Finds session addresses that another device on the LAN uses, from its answers to ARP and NDP probes. No I/O.
 
-A gateway that holds one answers too, but it also announces the address every second. Times are seconds on one clock.
+A gateway that holds one answers too. It is recognised by its announcements, or by the MAC that answers for its LAN
+address: a hung agent, and that of an old release, do not keep announcing. Times are seconds on one clock.
 """
 
 from collections.abc import Collection
@@ -31,10 +32,13 @@ class AddressConflicts:
 
     def __init__(self) -> None:
         self._addresses: dict[str, _Address] = {}
+        self._peers: dict[str, str] = {}
+        """The MAC that last answered for each other gateway's LAN address."""
 
-    def due(self, addresses: Collection[str], now: float) -> list[str]:
-        """Return those of `addresses` to probe now, and forget all other addresses."""
+    def due(self, addresses: Collection[str], peers: Collection[str], now: float) -> list[str]:
+        """Return those of `addresses` and of the other gateways' LAN addresses to probe now, and forget all others."""
         self._addresses = {each: self._addresses.get(each) or _Address(now, now) for each in addresses}
+        self._peers = {each: self._peers.get(each, "") for each in peers}
         due = []
         for address, state in self._addresses.items():
             state.answers = {mac: seen for mac, seen in state.answers.items() if now - seen[1] < GONE_S}
@@ -42,11 +46,15 @@ class AddressConflicts:
             if now >= state.next_probe_s:
                 state.next_probe_s = now + PROBE_EVERY_S
                 due.append(address)
-        return due
+        return [*self._peers, *due] if due else []
 
     def answered(self, address: str, mac: str, now: float) -> None:
         """Record an answer to a probe."""
-        if (state := self._addresses.get(address)) and mac not in state.announcements:
+        if address in self._peers and address not in self._addresses:
+            self._peers[address] = mac
+            for each in self._addresses.values():
+                each.answers.pop(mac, None)
+        elif (state := self._addresses.get(address)) and mac not in (*state.announcements, *self._peers.values()):
             state.answers[mac] = state.answers.get(mac, (now, now))[0], now
             state.next_probe_s = min(state.next_probe_s, now + SUSPECT_EVERY_S)
 

@@ -59,10 +59,10 @@ async def gateway(hosts):
 
 
 @asynccontextmanager
-async def started(hosts):
+async def started(hosts, peers=()):
     """The controller, started from disk without etcd."""
     pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, 5, session_addresses=ADDRESSES)
-    base = AgentBase((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),))
+    base = AgentBase((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),), lan_peers=peers)
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "lan": {"address": "10.10.0.11"}}
     )
@@ -175,6 +175,18 @@ async def test_another_gateway_that_holds_the_address_delays_no_takeover(hosts, 
         for _ in range(10):
             gateway.notify(5, False)
             announce(hosts, ADDRESSES[0])
+            await asyncio.sleep(0.2)
+        await eventually(lambda: gateway.notify(6, True) or held() == ADDRESSES, "the takeover", 5)
+        assert not taken(gateway)
+
+
+async def test_a_gateway_that_no_longer_announces_its_addresses_is_no_other_device(hosts, quick_probes):
+    for address in ("10.10.0.13", "fd10::12/64", *ADDRESSES):
+        give_to_neighbour(hosts, "add", address)
+    await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6")
+    async with started(hosts, peers=("10.10.0.13",)) as gateway:
+        for _ in range(10):
+            gateway.notify(5, False)
             await asyncio.sleep(0.2)
         await eventually(lambda: gateway.notify(6, True) or held() == ADDRESSES, "the takeover", 5)
         assert not taken(gateway)
