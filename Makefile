@@ -63,7 +63,7 @@ every: setup ## the tests of 'test', without lint
 
 chaos: setup ## the full fault injection suite, with packet counts; needs an idle machine (root)
 	@$(PYTHON) deploy/setup/pinned.py
-	$(BIN)/pytest tests/lab tests/egress tests/wiring tests/trust tests/sim tests/vm -m chaos
+	$(BIN)/pytest tests -m chaos
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
 	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/trust/test_intake.py -s
