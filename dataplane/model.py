@@ -22,6 +22,9 @@ FABRIC_RULE = 977
 RULE_PRIORITIES = frozenset({FABRIC_RULE, *range(10077, 10100), *LAST_RULES})
 """The only rule priorities that we use; a rule is ours when its priority is in here *and* its protocol is 77."""
 
+BEYOND_RULES = 65535
+"""The port that no rule can match: the kernel refuses it."""
+
 ALIAS_PREFIX = "bgplb:"
 """An interface is ours exactly when its alias (``ip link show``: ``alias``) begins with this."""
 
@@ -133,6 +136,7 @@ class Rule:
     """The first and last source port that it matches."""
     blackhole: bool = False
     """Whether it discards what it matches. `table` and `goto` are then 0."""
+    destination_port: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("source", "to"):

@@ -85,6 +85,12 @@ def set_receive_buffer(sock: socket.socket, size: int) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
 
 
+def ephemeral_ports() -> range:
+    """Return the source ports from which the kernel chooses, for IPv4 and IPv6."""
+    first, last = map(int, _EPHEMERAL_PORTS.read_text().split())
+    return range(first, last + 1)
+
+
 class PortReservations:
     """Keeps the kernel from giving certain TCP ports to outgoing connections, by binding them without listening.
 
@@ -93,11 +99,6 @@ class PortReservations:
 
     def __init__(self) -> None:
         self._bound: dict[int, socket.socket] = {}
-
-    def ephemeral(self) -> range:
-        """Return the ports from which the kernel chooses, for IPv4 and IPv6."""
-        first, last = map(int, _EPHEMERAL_PORTS.read_text().split())
-        return range(first, last + 1)
 
     def hold(self, ports: Collection[int]) -> set[int]:
         """Reserve `ports` and no others. Returns those that are reserved; a port in use is not."""

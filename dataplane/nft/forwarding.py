@@ -1,6 +1,6 @@
 """Builds the nftables port forwarding rules: to pool addresses on an edge, and to services on a gateway. No I/O."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from fsm.records.forwarding import Forward, PortMapping, PortRule
@@ -33,7 +33,9 @@ def mapping_rules(mappings: Sequence[PortMapping], interface_prefix: str) -> str
     )
 
 
-def forward_rules(forwards: Sequence[Forward], local: Collection[Forward] = ()) -> str | None:
+def forward_rules(
+    forwards: Sequence[Forward], local: Collection[Forward] = (), nat_ports: Mapping[Forward, range] | None = None
+) -> str | None:
     """Render a gateway's rules that DNAT ports of pool addresses to services, and masquerade where configured.
 
     A service on the gateway itself always sees the client's address, because local delivery skips postrouting.
@@ -42,12 +44,13 @@ def forward_rules(forwards: Sequence[Forward], local: Collection[Forward] = ()) 
     connection gets only one DNAT, so the first packet is merely rewritten, to look like one from the LAN. If another
     program's rule then translates it, conntrack joins the pool address directly to the container. Otherwise a last
     chain adds our DNAT, or drops the packet if the gateway has lost the address, which another device may now have.
+
+    `nat_ports` limits the source ports after masquerading, for the forwards that it lists.
     """
     if not forwards:
         return None
-    masqueraded: list[list[Json]] = [
-        [*_after_translation(each), {"masquerade": None}] for each in forwards if each.masquerade
-    ]
+    limits = nat_ports or {}
+    masqueraded = [rule for each in forwards if each.masquerade for rule in _masquerade(each, limits.get(each))]
     first = [rule for each in forwards for rule in _arriving(each, local=each in local)]
     lost: list[Json] = [is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local", "!="), {"drop": None}]
     last = [
@@ -64,6 +67,13 @@ def forward_rules(forwards: Sequence[Forward], local: Collection[Forward] = ()) 
         ],
         [*rules("forwards", first), *rules("forwards_local", last), *rules("forwards_out", masqueraded)],
     )
+
+
+def _masquerade(rule: Forward, ports: range | None) -> Iterator[list[Json]]:
+    if ports:  # lower ports stay privileged, which NFS servers check
+        source = is_({"payload": {"protocol": rule.protocol, "field": "sport"}}, ports[0], ">=")
+        yield [*_after_translation(rule), source, {"masquerade": {"port": _span(ports[0], ports[-1])}}]
+    yield [*_after_translation(rule), {"masquerade": None}]
 
 
 def _after_translation(rule: Forward) -> list[Json]:

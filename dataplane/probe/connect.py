@@ -57,7 +57,7 @@ def half_open_socket(address: str, namespace: str | None = None) -> socket.socke
 
 
 async def handshake(
-    address: str, port: int, timeout_s: float, *, source: str | None = None, namespace: str | None = None
+    address: str, port: int, timeout_s: float, *, source: tuple[str, int] | None = None, namespace: str | None = None
 ) -> tuple[str, int]:
     """Wait for the SYN-ACK of a TCP port, and reset the connection before the server's program can accept it.
 
@@ -66,7 +66,8 @@ async def handshake(
     """
     with half_open_socket(address, namespace) as sock:
         if source is not None:
-            sock.bind((source, 0))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind(source)
         async with asyncio.timeout(timeout_s):
             await asyncio.get_running_loop().sock_connect(sock, (address, port))
         return sock.getsockname()[0], sock.getsockname()[1]

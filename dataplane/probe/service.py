@@ -69,13 +69,15 @@ async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -
     return f"{target}: {error}" if error else ""
 
 
-async def path_error(address: str, port: int, source: str | None, namespace: str | None, timeout_s: float) -> int:
+async def path_error(
+    address: str, port: int, source: str | None, namespace: str | None, timeout_s: float, source_port: int = 0
+) -> int:
     """Try a TCP handshake from `source` with a backend; return 0 if it is answered or refused, otherwise the errno.
 
     A refusal counts as success because only the network path is being tested.
     """
     try:
-        await handshake(address, port, timeout_s, source=source, namespace=namespace)
+        await handshake(address, port, timeout_s, source=(source, source_port) if source else None, namespace=namespace)
     except OSError as error:
         return 0 if error.errno == errno.ECONNREFUSED else error.errno or errno.ETIMEDOUT
     return 0

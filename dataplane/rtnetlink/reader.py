@@ -48,7 +48,7 @@ _RTA_NH_ID = 30
 _RTAX_LOCK, _RTAX_MTU = 1, 2
 _FRA_DST, _FRA_SRC, _FRA_IIFNAME, _FRA_GOTO, _FRA_PRIORITY, _FRA_FWMARK = 1, 2, 3, 4, 6, 10
 _FRA_SUPPRESS_PREFIXLEN, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 14, 15, 16, 21
-_FR_ACT_BLACKHOLE, _FRA_IP_PROTO, _FRA_SPORT_RANGE = 6, 22, 23
+_FR_ACT_BLACKHOLE, _FRA_IP_PROTO, _FRA_SPORT_RANGE, _FRA_DPORT_RANGE = 6, 22, 23, 24
 _ALL = b"\xff\xff\xff\xff"
 _IFF_UP = 0x1
 _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_INFO_KIND = 3, 4, 18, 20, 1
@@ -273,6 +273,7 @@ def _rule(body: bytes) -> Rule:
         tcp=found.get(_FRA_IP_PROTO) == bytes((socket.IPPROTO_TCP,)),
         source_ports=struct.unpack("=HH", found[_FRA_SPORT_RANGE]) if _FRA_SPORT_RANGE in found else None,
         blackhole=action == _FR_ACT_BLACKHOLE,
+        destination_port=struct.unpack("=HH", found[_FRA_DPORT_RANGE])[0] if _FRA_DPORT_RANGE in found else None,
     )
 
 

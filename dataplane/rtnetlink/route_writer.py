@@ -45,7 +45,7 @@ _RTAX_LOCK, _RTAX_MTU = 1, 2
 _FRA_DST, _FRA_SRC, _FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK = 1, 2, 3, 6, 10
 _FRA_SUPPRESS_PREFIXLEN, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 14, 15, 16, 21
 _FR_ACT_TO_TBL, _FR_ACT_GOTO, _FR_ACT_NOP, _FRA_GOTO = 1, 2, 3, 4
-_FR_ACT_BLACKHOLE, _FRA_IP_PROTO, _FRA_SPORT_RANGE = 6, 22, 23
+_FR_ACT_BLACKHOLE, _FRA_IP_PROTO, _FRA_SPORT_RANGE, _FRA_DPORT_RANGE = 6, 22, 23, 24
 _HEADER = struct.Struct("=IHHII")
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _RTA_NH_ID = 30
@@ -126,6 +126,8 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
         body += attribute(_FRA_IP_PROTO, bytes((socket.IPPROTO_TCP,)))
     if rule.source_ports:
         body += attribute(_FRA_SPORT_RANGE, struct.pack("=HH", *rule.source_ports))
+    if rule.destination_port:
+        body += attribute(_FRA_DPORT_RANGE, struct.pack("=HH", rule.destination_port, rule.destination_port))
     if rule.shortest:
         body += _number(_FRA_SUPPRESS_PREFIXLEN, rule.shortest - 1)
     kind, flags = (RTM_NEWRULE, _VERBS["add"][1]) if verb == "add" else (RTM_DELRULE, _VERBS["del"][1])

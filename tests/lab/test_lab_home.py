@@ -29,15 +29,25 @@ while True:
 """
 TALK = """
 import select, socket, sys
-sockets = [socket.create_connection((sys.argv[1], 443), 10) for _ in range(20)]
+sockets = [socket.create_connection((sys.argv[1], int(sys.argv[2])), 10) for _ in range(20)]
 print("connected", flush=True)
 last = False
 while not last:
     last = bool(select.select([sys.stdin], [], [], 0.002)[0])
     for each in sockets:
         each.sendall(b"x")
-    assert all(each.recv(9) for each in sockets)
+    assert all(each.recv(65536) for each in sockets)
 print("alive")
+"""
+STREAM = """
+import contextlib, select, socket
+server, connections = socket.create_server(("", 8443)), []
+while True:
+    if select.select([server], [], [], 0.002)[0]:
+        connections.append(server.accept()[0])
+    for each in connections:
+        with contextlib.suppress(OSError):
+            each.send(b"x", socket.MSG_DONTWAIT)
 """
 FIREWALL = """flush ruleset
 table inet filter {
@@ -82,8 +92,9 @@ def lab(site):
 class Conversations:
     """Twenty busy connections."""
 
-    def __init__(self, lab):
-        command = control.enter(lab.pid("client"), [sys.executable, "-I", "-S", "-c", TALK, PUBLIC], whole=True)
+    def __init__(self, lab, port=443):
+        argv = [sys.executable, "-I", "-S", "-c", TALK, PUBLIC, str(port)]
+        command = control.enter(lab.pid("client"), argv, whole=True)
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdout.readline() == "connected\n"
 
@@ -98,6 +109,18 @@ def test_reloading_the_servers_firewall_resets_no_connection(lab, rule):
         lab.inside(EDGE, "nft", "-f", "-", stdin=FIREWALL % rule)
         until("a new connection", lambda: lab.ask() == "hello")
     assert conversations.survived()
+
+
+def test_reloading_the_owners_firewall_resets_no_download(lab):
+    lab.start(SERVICE_HOST, Service("stream", (sys.executable, "-I", "-S", "-c", STREAM)))
+    exposed(lab, "8443/tcp", "--to", f"{ADDRESSES[SERVICE_HOST]}:8443")
+    lab.wait_until_ok()
+    owner = lab.owner("expose-tcp-8443")
+    download = Conversations(lab, 8443)
+    lab.inside(owner, "nft", "-f", "-", stdin=FIREWALL % "")
+    until("a new connection", lambda: lab.ask(8443))
+    assert download.survived()
+    exposed(lab, "remove", "8443/tcp")
 
 
 @pytest.mark.parametrize(("old", "new", "directions"), [(2, 3, ["saddr"]), (3, 4, ["saddr", "daddr"])])

@@ -9,15 +9,15 @@ address are delivered locally and answered with a reset. Policy rules outlive th
     10099  nop
 
 An nftables table with the `owner` flag would survive the flush too, but a saved `nft list ruleset` that contains one
-cannot be loaded again.
+cannot be loaded again, and Debian 12's `nft --json` prints garbage for it.
 """
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from dataplane.host.sockets import PortReservations
-from dataplane.model import Rule, canonical
+from dataplane.host.sockets import PortReservations, ephemeral_ports
+from dataplane.model import BEYOND_RULES, Rule, canonical
 from fsm.records.forwarding import PortMapping
 
 _ENTER, _SKIP, _LIST, _END = 10077, 10078, 10079, 10099
@@ -25,8 +25,6 @@ MOST_RULES = 1024
 """The kernel scans them for each connection that the edge opens or accepts."""
 MOST_RESERVED = 128
 """Each reserved port takes a file descriptor."""
-_BEYOND_RULES = 65535
-"""The kernel refuses this port in a rule."""
 
 
 class ResetGuard:
@@ -42,9 +40,9 @@ class ResetGuard:
             for address in own:
                 if mapping.address in ("", address) and (":" in address) == (mapping.version == 6):
                     ports.setdefault(address, set()).update(mapping.ports)
-        ephemeral = self._reservations.ephemeral()
+        ephemeral = ephemeral_ports()
         shared = {port for each in ports.values() for port in each if port in ephemeral}
-        unsafe = shared - self._reservations.hold(sorted(shared)[:MOST_RESERVED]) | {_BEYOND_RULES}
+        unsafe = shared - self._reservations.hold(sorted(shared)[:MOST_RESERVED]) | {BEYOND_RULES}
         every = (rule for address, each in sorted(ports.items()) for rule in _discard(address, each - unsafe))
         listed = set(islice(every, MOST_RULES))
         for family in {rule.family for rule in listed}:

@@ -2,10 +2,13 @@
 
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from dataplane.conntrack.stale import delete_outdated
-from dataplane.host.sockets import Listener, default_source, listeners
+from dataplane.diff import DeleteRule
+from dataplane.errors import DataplaneError
+from dataplane.host.sockets import Listener, default_source, ephemeral_ports, listeners
 from dataplane.model import TABLE_MAIN, KernelState, Route
 from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
@@ -15,6 +18,7 @@ from orchestrator.agents.controller import Duty, Wanted
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.controller import PoolAnswers
 from orchestrator.agents.node.published_ports import PublishedRanges
+from orchestrator.agents.node.reset_guard import can_guard, guard_rules, nat_ports
 from orchestrator.agents.node.service_checks import ForwardCheck, ServiceChecks
 from orchestrator.config.node_agent import NodeAgentConfig
 
@@ -33,8 +37,8 @@ class PortForwards(Duty):
         """The forwards of all pools, with an address of this gateway in place of an empty target."""
         self._applied: tuple[Forward, ...] = ()
         self._ranges = PublishedRanges(config.wireguard.interface_prefix)
-        self._rewritten: frozenset[Forward] = frozenset()
-        """The forwards that a container's DNAT rule may complete."""
+        self._rendered: object = None
+        """The arguments from which the current nftables rules were rendered."""
 
     async def begin(self) -> None:
         """Compute the rules before the first pass replaces the nftables table, so that a restart leaves no gap."""
@@ -65,6 +69,9 @@ class PortForwards(Duty):
             self._publish(pool)
 
     async def close(self) -> None:
+        """Remove the reset guard: without an agent nothing restores the NAT rules, or follows the ephemeral range."""
+        with suppress(DataplaneError):
+            await self._shell.kernel.netlink.apply([DeleteRule(rule) for rule in self._wanted.kernel.rules])
         await self._services.close()
 
     def _publish(self, pool: str) -> None:
@@ -86,10 +93,18 @@ class PortForwards(Duty):
         await self._ranges.refresh(local)
         active = tuple(each for check in checks.values() for each in check.forwards if each.to)
         rewritten = local - self._ranges.excluded
-        unchanged = (active, rewritten) == (self.active, self._rewritten)
-        nft = self._wanted.kernel.nft if unchanged else forward_rules(active, rewritten)
-        self._checks, self.active, self._rewritten = checks, active, rewritten
-        self._wanted = Wanted(KernelState(routes=frozenset(self._check_routes()), nft=nft))
+        guarded = [
+            (each, state.pools[pool].session_addresses)
+            for pool, check in checks.items()
+            for each in check.forwards
+            if each.to and each not in local and can_guard(each)
+        ]
+        ports = nat_ports(ephemeral_ports()) if guarded else range(0)
+        inputs = active, rewritten, {each: ports for each, _ in guarded}
+        nft = self._wanted.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
+        self._checks, self.active, self._rendered = checks, active, inputs
+        routes = frozenset(self._check_routes())
+        self._wanted = Wanted(KernelState(routes=routes, rules=guard_rules(guarded, ports), nft=nft))
 
     def _local(self, forward: Forward, bound: list[Listener]) -> str:
         """Return the DNAT target address for a service on this gateway itself, or "" if it has no route for replies.

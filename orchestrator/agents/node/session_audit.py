@@ -15,7 +15,7 @@ from itertools import islice
 
 from dataplane.conntrack import query
 from dataplane.conntrack.wire import ASSURED, SEEN_REPLY, TCP, UDP, Connection
-from dataplane.model import TABLE_MAIN
+from dataplane.model import BEYOND_RULES, TABLE_MAIN
 from dataplane.nft.sessions import Kept
 from dataplane.probe.service import path_error
 from dataplane.rtnetlink.netlink import Netlink
@@ -89,8 +89,8 @@ class SessionAudit:
         # The session address is tried twice: one lost packet, or a backend that is just starting, proves nothing.
         for source, should_fail in ((address, True), (None, False), (address, True)):
             error = await self._connect(backend, port, source)
-            if error == errno.EADDRNOTAVAIL:
-                return  # the pool has moved meanwhile
+            if error in (errno.EADDRNOTAVAIL, errno.EADDRINUSE):
+                return  # the pool has moved meanwhile, or a program has the probe's port
             if bool(error) != should_fail:
                 if should_fail or await self._connect(backend, port):
                     self.exempt.pop(path, None)
@@ -187,7 +187,8 @@ class SessionAudit:
         return dict(zip(paths, errors, strict=True))
 
     async def _connect(self, backend: str, port: int, source: str | None = None, timeout_s: float = PROBE_S) -> int:
-        return await path_error(backend, port, source, self._namespace, timeout_s)
+        """From a session address, it uses the one source port that the reset guard does not cover."""
+        return await path_error(backend, port, source, self._namespace, timeout_s, BEYOND_RULES)
 
 
 def warning(kind: str, detail: str, fix: str) -> PathFault:

@@ -1,17 +1,24 @@
-"""The edge's TCP stack stays silent on mapped ports, and on no others."""
+"""The TCP stack of an edge or gateway stays silent on translated connections, and on no others."""
 
+import errno
 import socket
 from contextlib import closing
+from functools import partial
 
 import pytest
 
 from dataplane.host.namespace import entered
 from dataplane.host.sockets import PortReservations
 from dataplane.kernel import LinuxKernel
-from dataplane.model import TABLE_MAIN, KernelState
-from fsm.records.forwarding import PortMapping
+from dataplane.model import BEYOND_RULES, TABLE_MAIN, KernelState
+from dataplane.nft.forwarding import forward_rules
+from dataplane.nft.table import Nft
+from dataplane.probe.service import path_error
+from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.edge.reset_guard import ResetGuard
+from orchestrator.agents.node.reset_guard import guard_rules, nat_ports
 from tests.contract.kernel.conftest import converge, inside, ip
+from tests.contract.kernel.test_published_ports import Site
 
 EDGE = {4: "192.0.2.1", 6: "2001:db8::1"}
 CLIENT = {4: "192.0.2.2", 6: "2001:db8::2"}
@@ -84,3 +91,56 @@ async def test_a_mapped_ephemeral_port_breaks_no_connection_of_the_edge_itself(h
             assert guarded == set(free[:8])
             assert {connect(edge, CLIENT[version], 80) for _ in range(3)} == set(free[8:])
         listen(edge, version, free[0]).close()  # a program can still take the port
+
+
+def test_clients_keep_their_ports_if_few_lie_below_the_ephemeral_range():
+    assert nat_ports(range(32768, 61000)) == range(1024, 32768)
+    assert not nat_ports(range(15000, 65536))
+    assert not guard_rules([(Forward(POOL[4], "tcp", 443, 443, CLIENT[4], 443), ())], range(0))
+
+
+@pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
+async def gateway(request, make_namespace):
+    """A gateway with a guarded forward to the site's `container`. Its `lan` address acts as session address."""
+    with Site(make_namespace, request.param) as site:
+        site.forward, ports = Forward(site.pool, "tcp", 443, 443, site.inner, 8080), nat_ports(range(32768, 61000))
+        site.rules = guard_rules([(site.forward, [site.lan])], ports)
+        site.nft = forward_rules([site.forward], (), {site.forward: ports})
+        await install(site.gateway, site.rules)
+        assert await Nft(site.gateway).ensure(site.nft)
+        site.server = site.enter_context(listen(site.container, site.version, 8080))
+        yield site
+
+
+def accepted(site, namespace, address, port, source=("", 0)):
+    """Return both ends of a new connection."""
+    near = site.socket(namespace, socket.SOCK_STREAM)
+    near.bind(source)
+    near.connect((address, port))
+    return near, site.enter_context(site.server.accept()[0])
+
+
+@pytest.mark.parametrize("guarded", [True, False])
+async def test_a_backend_that_sends_during_a_flush_keeps_its_connection(gateway, guarded):
+    client, backend = accepted(gateway, gateway.client, gateway.pool, 443)
+    await install(gateway.gateway, gateway.rules if guarded else frozenset())
+    inside(gateway.gateway, "nft", "flush ruleset").check_returncode()
+    backend.send(b"x")
+    await Nft(gateway.gateway).apply(gateway.nft)
+    if guarded:
+        assert client.recv(9) == b"x"
+    else:
+        with pytest.raises(ConnectionResetError):
+            backend.recv(9)
+
+
+async def test_the_gateways_own_connections_and_privileged_ports_are_left_alone(gateway):
+    for source in (("", 0), ("", 8080), ("", 700)):
+        accepted(gateway, gateway.gateway, gateway.inner, 8080, source)
+    assert accepted(gateway, gateway.client, gateway.pool, 443, ("", 900))[1].getpeername()[1] == 900
+
+
+async def test_only_the_audits_probe_leaves_from_a_session_address(gateway):
+    probe = partial(path_error, gateway.inner, 8080, gateway.lan, gateway.gateway, 3)
+    assert await probe(BEYOND_RULES) == 0
+    assert await probe(50000) == errno.EINVAL

@@ -1,0 +1,54 @@
+"""Keeps a gateway's own TCP stack from resetting forwarded connections.
+
+While the NAT rules are missing, as for a moment after `nft flush ruleset`, a backend's packets are delivered locally
+and answered with a reset. Policy rules outlive that flush, and deny the reset a route:
+
+    10077  to BACKEND iif lo ipproto tcp sport NAT_PORTS dport PORT blackhole
+    10077  from SESSION_ADDRESS to BACKEND iif lo ipproto tcp sport 1-65534 dport PORT blackhole
+
+Only the source port distinguishes such a reset from the gateway's own connections to the backend, so clients are
+masqueraded to ports below the ephemeral range. A session address needs no such mapping, since only bgplb uses it.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+from itertools import islice
+
+from dataplane.model import BEYOND_RULES, Rule, canonical
+from fsm.records.forwarding import Forward
+from orchestrator.agents.node.state import MARK_RULE
+
+MOST_RULES = 128
+"""The kernel scans them for every forwarded packet."""
+_FIRST_UNPRIVILEGED, _FEWEST_NAT_PORTS = 1024, 28_000
+"""Clients keep as many ports as a proxy has with the kernel's default ephemeral range."""
+
+
+def nat_ports(ephemeral: range) -> range:
+    """Return the ports to masquerade TCP clients to. Empty if the `ephemeral` range leaves too few."""
+    ports = range(_FIRST_UNPRIVILEGED, ephemeral.start)
+    return ports if len(ports) >= _FEWEST_NAT_PORTS else range(0)
+
+
+def can_guard(forward: Forward) -> bool:
+    """Whether `forward` is of a single TCP port. The backend may use ports of a range to connect to this gateway."""
+    return forward.protocol == "tcp" and forward.port == forward.end_port and forward.to_port != BEYOND_RULES
+
+
+def guard_rules(forwards: Iterable[tuple[Forward, Collection[str]]], ports: range) -> frozenset[Rule]:
+    """Return the rules for forwards to other hosts, each given with its pool's session addresses."""
+    every = (rule for forward, addresses in forwards for rule in _discard(forward, addresses, ports))
+    return frozenset(islice(every, MOST_RULES))
+
+
+def _discard(forward: Forward, session_addresses: Collection[str], ports: range) -> Iterator[Rule]:
+    family, port = canonical(forward.to)[1], forward.to_port
+    rule = Rule(family, MARK_RULE, 0, to=forward.to, came_in="lo", tcp=True, destination_port=port, blackhole=True)
+    for address in session_addresses:
+        if canonical(address)[1] == family:
+            yield replace(rule, source=address, source_ports=(1, BEYOND_RULES - 1))
+    if forward.masquerade:
+        # Peer-to-peer programs connect from the port that they listen on.
+        for run in (range(ports.start, port), range(port + 1, ports.stop)) if port in ports else (ports,):
+            if run:
+                yield replace(rule, source_ports=(run[0], run[-1]))
