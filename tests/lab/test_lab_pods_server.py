@@ -1,0 +1,85 @@
+"""Notifications from pods, and a restore of the cluster's server, with the chart on real nodes. They run in order."""
+
+import os
+import re
+import shlex
+from contextlib import closing
+
+import pytest
+import yaml
+from bgplb_lab import addresses, kubectl, observe
+from bgplb_lab.demo import EDGE
+from bgplb_lab.pods import chart, events
+from bgplb_lab.programs import DEPLOY
+from bgplb_lab.topology import ProxyMode
+
+from tests.docs.pages import read_page
+from tests.lab.rented_server import SITE, RentedServerLab
+from tests.lab.standing import need_machine, or_skip, standing
+from tests.notify.receivers import HttpReceiver, inside
+
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+
+NEW_ADDRESS, SECRET = "203.0.113.99", "hunter2"
+OLD_ADDRESS_GONE = f"""table ip provider {{
+  chain old {{ type filter hook prerouting priority -300; iifname != lo ip daddr {SITE.address} drop; }}
+}}"""
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory):
+    need_machine()
+    lab = RentedServerLab(f"podsrv{os.getpid()}", tmp_path_factory.mktemp("pods"), ProxyMode.IPTABLES)
+    with closing(lab.server), or_skip(), standing(lab):
+        yield lab
+
+
+def wait_ok(lab):
+    chart.rolled_out(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
+    lab.server.run("bgplb", "status", "--wait", "120")
+
+
+def test_pods_send_one_message_for_a_move(lab):
+    create, test = (
+        shlex.split(line)[1:]
+        for line in read_page("docs/notifications.md").section("Kubernetes").blocks("sh")[0].splitlines()
+    )
+    with inside(lab.pid(EDGE), HttpReceiver, None, SITE.address) as web:
+        lab.server.run("ufw", "allow", f"{web.port}/tcp")
+        receivers = yaml.safe_dump({"receivers": [{"name": "hook", "url": f"{web.url}/{SECRET}"}]})
+        kubectl.kubectl(lab, *create[:-1], f"{create[-1]}=/dev/stdin", given=receivers)
+        chart.helm(
+            lab, "upgrade", "bgplb", str(chart.CHART), "--reuse-values", "--set=notificationsSecret=notifications"
+        )
+        wait_ok(lab)
+        assert kubectl.kubectl(lab, *test) == "hook: delivered\n"
+
+        owner, standby = events.settled(lab)
+        lab.server.run("bgplb", "pool", "move", lab.topology.pool, "--to", standby, "--reason", "a test")
+
+        def moves():
+            return [(move["previous_owner"], move["owner"]) for each in web.events() for move in each["moves"]]
+
+        lab.server.wait(lambda: (owner, standby) in moves(), "the message", events.SETTLE_S)
+        kubectl.kubectl(lab, "rollout", "restart", f"--namespace={chart.NAMESPACE}", chart.ORCHESTRATORS)
+        wait_ok(lab)
+        assert moves().count((owner, standby)) == 1
+    for name in ("orch-1", "orch-2", "orch-3"):
+        assert SECRET not in kubectl.kubectl(lab, "logs", f"--namespace={chart.NAMESPACE}", name)
+
+
+def test_the_printed_commands_bring_the_cluster_to_a_restored_server(lab):
+    wait_ok(lab)
+    epoch = observe.pool(lab)["epoch"]
+    lab.server.type("bgplb backup /root/site.tar.gz")
+    lab.server.type(f"ip address add {NEW_ADDRESS}/32 dev lo")
+    lab.inside(EDGE, "nft", "-f", "-", stdin=OLD_ADDRESS_GONE)
+    printed = lab.server.type(f"bgplb restore /root/site.tar.gz --force --address {NEW_ADDRESS}")
+    print(printed)
+    helm, patch = (shlex.split(each) for each in re.findall(r"^ +(?:helm|kubectl) (.*)", printed, re.MULTILINE))
+    chart.helm(lab, *(word.replace("deploy/", f"{DEPLOY}/") for word in helm))
+    kubectl.kubectl(lab, *patch)
+    wait_ok(lab)
+    assert kubectl.reached_ns(lab, *addresses.SERVICES)
+    assert observe.pool(lab)["epoch"] > epoch
+    assert events.drain_owner(lab).lost == 0
