@@ -97,7 +97,8 @@ def test_verify_does_not_pass_while_the_server_drops_clients(site: QuickStart) -
     site[SERVER].run("nft", BLOCK)
     try:
         assert not site.served()
-        assert "cannot connect" in site.enter(SERVER, "bgplb verify failover", Exit.REFUSED)
+        refusal = site.enter(SERVER, "bgplb verify failover", Exit.REFUSED)
+        assert "cannot connect" in refusal or "table ip block" in refusal  # the agent may have found the rule first
     finally:
         site[SERVER].run("nft", "delete table ip block")
     assert "bgplbv" not in site[SERVER].run("ip", "link")
