@@ -119,7 +119,8 @@ class Replicator:
     def _age_to_send(self, key: object, one: Connection, now: float, full: bool) -> int | None:
         """Return the age to send to peers with a conntrack entry, or None if their replicas need no refresh.
 
-        The age is the seconds since the entry's last packet, or `wire.COPY` for an unused replica.
+        The age is the seconds since the entry's last packet, or `wire.COPY` for an unused replica. In a resync, a busy
+        flow that this gateway serves is `wire.NEWS`: a peer's entry of the port's previous use may look just as recent.
         """
         left_s = self._expiry_s.get(key, 0.0) - now
         if abs(one.timeout_s - left_s) <= TOLERANCE_S:
@@ -132,7 +133,7 @@ class Replicator:
         if not full and (abs(timeout_s - left_s) <= TOLERANCE_S or timeout_s > left_s > _REFRESH_BELOW_S):
             return None
         self._remember(key, now + timeout_s)
-        return age_s
+        return wire.NEWS if full and age_s <= TOLERANCE_S and one.answered in self._active else age_s
 
     def install(self, received: Iterable[tuple[int, Connection]]) -> list[bytes]:
         """Write a peer's (age, entry) pairs to the local conntrack table.

@@ -206,3 +206,15 @@ def test_a_replica_that_was_written_again_is_not_lost(pair: Pair) -> None:
     standby.outside.delete([FLOW])
     standby.replicator.on_events(standby.table.events())
     assert standby.replicator.lost_replicas
+
+
+def test_a_standby_that_restarts_while_a_client_reuses_its_port_gets_the_new_translation(pair: Pair) -> None:
+    """Both entries have had a packet within a second, and the new process does not know its own for a replica."""
+    owner, standby = pair
+    reused = FLOW._replace(answered_port=b"\x12\x34")
+    owner.packet(reused)
+    owner.replicator.on_events(owner.table.events())  # they do not reach the standby
+    standby.replicator = Replicator(standby.table, STANDBY, standby.status, BootClock())
+    owner.scan(standby, full=True)
+    standby.scan(owner, full=True)
+    assert [each.table.get([FLOW])[0].translated for each in pair] == [reused.translated] * 2
