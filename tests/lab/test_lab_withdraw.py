@@ -18,6 +18,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 
+from orchestrator.agents.node.self_fencing import MARGIN_S
 from tests.lab.under_fault import DETECTION_MS, OTHER, moved, suffer, went
 
 pytestmark = pytest.mark.chaos
@@ -62,7 +63,13 @@ def withdrawing_lab(whole_lab: Lab) -> Lab:
 
 @pytest.fixture
 def healthy(withdrawing_lab: Lab) -> Iterator[dict[str, Any]]:
-    yield settled_at_owner(withdrawing_lab, "a test begins")
+    def renewed() -> bool | None:
+        return (lent_s(withdrawing_lab, OWNER) or 0) >= TTL_MS // 1000 - MARGIN_S - 1 or None
+
+    pool = settled_at_owner(withdrawing_lab, "a test begins")
+    # Healing may have just restarted the agent, and one lifetime of its address does not cover two restarts.
+    control.wait_for("a full lifetime of the owner's tunnel address", renewed, READY_TIMEOUT_S)
+    yield pool
     faults.heal_all(withdrawing_lab, print)
 
 
