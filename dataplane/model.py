@@ -22,7 +22,7 @@ FABRIC_RULE = 977
 RULE_PRIORITIES = frozenset({FABRIC_RULE, *range(10077, 10100), *LAST_RULES})
 """The only rule priorities that we use; a rule is ours when its priority is in here *and* its protocol is 77."""
 
-BEYOND_RULES = 65535
+UNMATCHABLE_PORT = 65535
 """The port that no rule can match: the kernel refuses it."""
 
 ALIAS_PREFIX = "bgplb:"
@@ -134,9 +134,9 @@ class Rule:
     """Whether it matches only TCP."""
     source_ports: tuple[int, int] | None = None
     """The first and last source port that it matches."""
+    destination_port: int | None = None
     blackhole: bool = False
     """Whether it discards what it matches. `table` and `goto` are then 0."""
-    destination_port: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("source", "to"):

@@ -70,7 +70,7 @@ def forward_rules(
 
 
 def _masquerade(rule: Forward, ports: range | None) -> Iterator[list[Json]]:
-    if ports:  # lower ports stay privileged, which NFS servers check
+    if ports:  # a client with a privileged port keeps one, because NFS servers check that
         source = is_({"payload": {"protocol": rule.protocol, "field": "sport"}}, ports[0], ">=")
         yield [*_after_translation(rule), source, {"masquerade": {"port": _span(ports[0], ports[-1])}}]
     yield [*_after_translation(rule), {"masquerade": None}]

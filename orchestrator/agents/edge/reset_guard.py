@@ -17,7 +17,7 @@ from dataclasses import replace
 from itertools import islice
 
 from dataplane.host.sockets import PortReservations, ephemeral_ports
-from dataplane.model import BEYOND_RULES, Rule, canonical
+from dataplane.model import UNMATCHABLE_PORT, Rule, canonical
 from fsm.records.forwarding import PortMapping
 
 _ENTER, _SKIP, _LIST, _END = 10077, 10078, 10079, 10099
@@ -42,7 +42,7 @@ class ResetGuard:
                     ports.setdefault(address, set()).update(mapping.ports)
         ephemeral = ephemeral_ports()
         shared = {port for each in ports.values() for port in each if port in ephemeral}
-        unsafe = shared - self._reservations.hold(sorted(shared)[:MOST_RESERVED]) | {BEYOND_RULES}
+        unsafe = shared - self._reservations.hold(sorted(shared)[:MOST_RESERVED]) | {UNMATCHABLE_PORT}
         every = (rule for address, each in sorted(ports.items()) for rule in _discard(address, each - unsafe))
         listed = set(islice(every, MOST_RULES))
         for family in {rule.family for rule in listed}:

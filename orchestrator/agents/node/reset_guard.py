@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from dataplane.model import BEYOND_RULES, Rule, canonical
+from dataplane.model import UNMATCHABLE_PORT, Rule, canonical
 from fsm.records.forwarding import Forward
 from orchestrator.agents.node.state import MARK_RULE
 
@@ -32,7 +32,7 @@ def nat_ports(ephemeral: range) -> range:
 
 def can_guard(forward: Forward) -> bool:
     """Whether `forward` is of a single TCP port. The backend may use ports of a range to connect to this gateway."""
-    return forward.protocol == "tcp" and forward.port == forward.end_port and forward.to_port != BEYOND_RULES
+    return forward.protocol == "tcp" and forward.port == forward.end_port and forward.to_port != UNMATCHABLE_PORT
 
 
 def guard_rules(forwards: Iterable[tuple[Forward, Collection[str]]], ports: range) -> frozenset[Rule]:
@@ -46,7 +46,7 @@ def _discard(forward: Forward, session_addresses: Collection[str], ports: range)
     rule = Rule(family, MARK_RULE, 0, to=forward.to, came_in="lo", tcp=True, destination_port=port, blackhole=True)
     for address in session_addresses:
         if canonical(address)[1] == family:
-            yield replace(rule, source=address, source_ports=(1, BEYOND_RULES - 1))
+            yield replace(rule, source=address, source_ports=(1, UNMATCHABLE_PORT - 1))
     if forward.masquerade:
         # Peer-to-peer programs connect from the port that they listen on.
         for run in (range(ports.start, port), range(port + 1, ports.stop)) if port in ports else (ports,):

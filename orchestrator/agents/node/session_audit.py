@@ -15,7 +15,7 @@ from itertools import islice
 
 from dataplane.conntrack import query
 from dataplane.conntrack.wire import ASSURED, SEEN_REPLY, TCP, UDP, Connection
-from dataplane.model import BEYOND_RULES, TABLE_MAIN
+from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT
 from dataplane.nft.sessions import Kept
 from dataplane.probe.service import path_error
 from dataplane.rtnetlink.netlink import Netlink
@@ -187,8 +187,8 @@ class SessionAudit:
         return dict(zip(paths, errors, strict=True))
 
     async def _connect(self, backend: str, port: int, source: str | None = None, timeout_s: float = PROBE_S) -> int:
-        """From a session address, it uses the one source port that the reset guard does not cover."""
-        return await path_error(backend, port, source, self._namespace, timeout_s, BEYOND_RULES)
+        """Return the errno of a TCP handshake, or 0. With `source`, use the port that the reset guard exempts."""
+        return await path_error(backend, port, source, self._namespace, timeout_s, UNMATCHABLE_PORT)
 
 
 def warning(kind: str, detail: str, fix: str) -> PathFault:

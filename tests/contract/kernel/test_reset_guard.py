@@ -10,7 +10,7 @@ import pytest
 from dataplane.host.namespace import entered
 from dataplane.host.sockets import PortReservations
 from dataplane.kernel import LinuxKernel
-from dataplane.model import BEYOND_RULES, TABLE_MAIN, KernelState
+from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT, KernelState
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.table import Nft
 from dataplane.probe.service import path_error
@@ -142,5 +142,5 @@ async def test_the_gateways_own_connections_and_privileged_ports_are_left_alone(
 
 async def test_only_the_audits_probe_leaves_from_a_session_address(gateway):
     probe = partial(path_error, gateway.inner, 8080, gateway.lan, gateway.gateway, 3)
-    assert await probe(BEYOND_RULES) == 0
+    assert await probe(UNMATCHABLE_PORT) == 0
     assert await probe(50000) == errno.EINVAL
