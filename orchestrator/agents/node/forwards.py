@@ -103,8 +103,8 @@ class PortForwards(Duty):
         inputs = active, rewritten, {each: ports for each, _ in guarded}
         nft = self._wanted.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
         self._checks, self.active, self._rendered = checks, active, inputs
-        routes = frozenset(self._check_routes())
-        self._wanted = Wanted(KernelState(routes=routes, rules=guard_rules(guarded, ports), nft=nft))
+        guard = guard_rules(guarded, ports, self._pools.lan_address)
+        self._wanted = Wanted(KernelState(routes=frozenset(self._check_routes()), rules=guard, nft=nft))
 
     def _local(self, forward: Forward, bound: list[Listener]) -> str:
         """Return the DNAT target address for a service on this gateway itself, or "" if it has no route for replies.

@@ -35,10 +35,16 @@ def can_guard(forward: Forward) -> bool:
     return forward.protocol == "tcp" and forward.port == forward.end_port and forward.to_port != UNMATCHABLE_PORT
 
 
-def guard_rules(forwards: Iterable[tuple[Forward, Collection[str]]], ports: range) -> frozenset[Rule]:
-    """Return the rules for forwards to other hosts, each given with its pool's session addresses."""
+def guard_rules(
+    forwards: Iterable[tuple[Forward, Collection[str]]], ports: range, lan_address: str = ""
+) -> frozenset[Rule]:
+    """Return the rules for forwards to other hosts, each given with its pool's session addresses.
+
+    A session address that DHCP has made the gateway's `lan_address` gets none: the host's own connections use it.
+    """
+    own = {canonical(lan_address)[0]} if lan_address else set()
     every = (rule for forward, addresses in forwards for rule in _discard(forward, addresses, ports))
-    return frozenset(islice(every, MOST_RULES))
+    return frozenset(islice((rule for rule in every if rule.source not in own), MOST_RULES))
 
 
 def _discard(forward: Forward, session_addresses: Collection[str], ports: range) -> Iterator[Rule]:

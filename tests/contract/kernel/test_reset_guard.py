@@ -144,3 +144,9 @@ async def test_only_the_audits_probe_leaves_from_a_session_address(gateway):
     probe = partial(path_error, gateway.inner, 8080, gateway.lan, gateway.gateway, 3)
     assert await probe(UNMATCHABLE_PORT) == 0
     assert await probe(50000) == errno.EINVAL
+
+
+async def test_a_session_address_that_is_the_gateways_own_blocks_none_of_its_connections(gateway):
+    forwards = [(gateway.forward, [gateway.lan])]
+    await install(gateway.gateway, guard_rules(forwards, range(1024, 32768), lan_address=gateway.lan))
+    assert await path_error(gateway.inner, 8080, gateway.lan, gateway.gateway, 3, 50000) == 0
