@@ -3,6 +3,7 @@
 The server is 100 ms away and has ufw. The gateway nodes deny all that neither the cluster nor the manual asks for.
 """
 
+import os
 import re
 import shlex
 from dataclasses import replace
@@ -13,7 +14,7 @@ from bgplb_lab import addresses, firewalls, standard
 from bgplb_lab.conditions import Conditions
 from bgplb_lab.demo import EDGE
 from bgplb_lab.lab import Lab
-from bgplb_lab.pods import chart, nodes
+from bgplb_lab.pods import cgroups, chart, nodes
 from bgplb_lab.topology import MANAGEMENT, Auth, Machine, Port, ProxyMode, Role, Service, Topology
 
 from tests.docs.pages import read_page
@@ -64,6 +65,31 @@ def topology(mode: ProxyMode) -> Topology:
     )
 
 
+class Server(SystemdMachine):
+    """Has the CPU weight of a node, and its units' priorities apply within that.
+
+    With the default weight, nodes that start pods stall its wireguard-go for seconds, and socket buffers overflow.
+    """
+
+    @property
+    def cpu_group(self) -> Path:
+        version_1 = cgroups.ROOT / "cpu"
+        return version_1 / self.group.name if (version_1 / "cpu.shares").exists() else self.group
+
+    def _join(self) -> None:
+        self.cpu_group.mkdir(exist_ok=True)
+        for file, weight in cgroups.WEIGHTS.items():
+            if (self.cpu_group / file).exists():
+                (self.cpu_group / file).write_text(weight)
+        (self.cpu_group / "cgroup.procs").write_text(str(os.getpid()))
+        super()._join()
+
+    def power_off(self) -> None:
+        super().power_off()
+        if self.cpu_group.exists():
+            self._remove(self.cpu_group)
+
+
 class RentedServerLab(Lab):
     """Installs bgplb in the manual's three steps."""
 
@@ -71,7 +97,7 @@ class RentedServerLab(Lab):
         super().__init__(lab_id, print, topology(mode))
         self.debs = sorted((packages()[0].parent / "server").glob("*.deb"))
         self.ufw = download(debian(), folder / "archives", "ufw")
-        self.server = SystemdMachine(folder, EDGE, debian())
+        self.server = Server(folder, EDGE, debian())
         self.server.run("ip", "link", "set", "lo", "up")
 
     def pids(self) -> dict[str, int]:
