@@ -3,8 +3,10 @@
 import json
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from pathlib import Path
 
 from bgplb_lab import addresses, cluster, control, demo, kubectl, observe, pauses
 from bgplb_lab.errors import LabError
@@ -30,9 +32,10 @@ print(link.recv(99).decode())
 
 @dataclass(frozen=True)
 class Cost:
-    """What clients lost during an event: UDP probes, the longest gap between answers, and open TCP connections.
+    """What clients lost during an event: UDP probes, the longest run of lost or late ones, and open TCP connections.
 
     `stolen_ms` is the CPU time that a hypervisor withheld meanwhile. Its pauses look like outages of the lab's hosts.
+    `overflows` counts, by host, the datagrams dropped at full sockets, such as that of a stalled wireguard-go.
     """
 
     probes: int
@@ -41,13 +44,14 @@ class Cost:
     connections: int
     broken: int
     stolen_ms: int
+    overflows: dict[str, int] = field(default_factory=dict, hash=False)
 
 
 def measured(lab: Lab, event: Callable[[], object]) -> Cost:
     """Run `event` while the client sends probes and keeps TCP connections open."""
     first_port = 20_000 + int(time.monotonic()) % 400 * CONNECTIONS  # those of the last event may be in TIME_WAIT
     numbers = map(str, (CONNECTIONS, EVERY_MS, first_port))
-    stolen_ms = pauses.stolen_ms()
+    stolen_ms, overflows = pauses.stolen_ms(), _overflows(lab)
     ports = f"{addresses.TCP_PORT},{addresses.UDP_PORT}"
     script = lab.programs.script("sessions", *numbers, ports, *lab.topology.services.values())
     argv = control.enter(lab.pid("client"), script, whole=True)
@@ -66,7 +70,18 @@ def measured(lab: Lab, event: Callable[[], object]) -> Cost:
         finally:
             client.kill()
     broken = tcp["reset"] + tcp["hung"]
-    return Cost(counts.sent, counts.lost, counts.outage_ms, tcp["connections"], broken, pauses.stolen_ms() - stolen_ms)
+    stolen_ms, overflows = pauses.stolen_ms() - stolen_ms, _overflows(lab) - overflows
+    return Cost(counts.sent, counts.lost, counts.outage_ms, tcp["connections"], broken, stolen_ms, dict(overflows))
+
+
+def _overflows(lab: Lab) -> Counter[str]:
+    """Return how many UDP datagrams over IPv4 each running host has dropped for lack of receive buffer."""
+    found = Counter[str]()
+    for host, pid in lab.pids().items():
+        lines = Path(f"/proc/{pid}/net/snmp").read_text().splitlines()
+        names, values = (line.split() for line in lines if line.startswith("Udp:"))
+        found[host] = int(values[names.index("RcvbufErrors")])
+    return found
 
 
 def settled(lab: Lab) -> tuple[str, str]:
