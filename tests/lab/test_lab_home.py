@@ -1,7 +1,6 @@
 """What a home network does to a site in the course of a year, with real packets."""
 
 import shutil
-import subprocess
 import sys
 from dataclasses import replace
 
@@ -12,6 +11,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.home import ADDRESSES, ISP, NETWORK, PUBLIC, ROUTER, ROUTER_ADDRESS, SERVICE_HOST
 from bgplb_lab.topology import Service
 
+from tests.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
 from tests.lab.home import ECHO, home_lab
 
 pytestmark = pytest.mark.lab
@@ -26,28 +26,6 @@ while True:
     with contextlib.suppress(OSError), server.accept()[0] as connection:
         connection.recv(9)
         connection.sendall(socket.gethostname().encode())
-"""
-TALK = """
-import select, socket, sys
-sockets = [socket.create_connection((sys.argv[1], int(sys.argv[2])), 10) for _ in range(20)]
-print("connected", flush=True)
-last = False
-while not last:
-    last = bool(select.select([sys.stdin], [], [], 0.002)[0])
-    for each in sockets:
-        each.sendall(b"x")
-    assert all(each.recv(65536) for each in sockets)
-print("alive")
-"""
-STREAM = """
-import contextlib, select, socket
-server, connections = socket.create_server(("", 8443)), []
-while True:
-    if select.select([server], [], [], 0.002)[0]:
-        connections.append(server.accept()[0])
-    for each in connections:
-        with contextlib.suppress(OSError):
-            each.send(b"x", socket.MSG_DONTWAIT)
 """
 FIREWALL = """flush ruleset
 table inet filter {
@@ -89,34 +67,21 @@ def lab(site):
     return site
 
 
-class Conversations:
-    """Twenty busy connections."""
-
-    def __init__(self, lab, port=443):
-        argv = [sys.executable, "-I", "-S", "-c", TALK, PUBLIC, str(port)]
-        command = control.enter(lab.pid("client"), argv, whole=True)
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        assert self._process.stdout.readline() == "connected\n"
-
-    def survived(self):
-        return self._process.communicate("\n", timeout=60)[0] == "alive\n"
-
-
 @pytest.mark.parametrize("rule", ["", "ct state established,related accept;"], ids=["stateless", "stateful"])
 def test_reloading_the_servers_firewall_resets_no_connection(lab, rule):
-    conversations = Conversations(lab)
+    connections = BusyConnections(lab, PUBLIC, 443)
     for _ in range(2):
         lab.inside(EDGE, "nft", "-f", "-", stdin=FIREWALL % rule)
         until("a new connection", lambda: lab.ask() == "hello")
-    assert conversations.survived()
+    assert connections.survived()
 
 
 def test_reloading_the_owners_firewall_resets_no_download(lab):
-    lab.start(SERVICE_HOST, Service("stream", (sys.executable, "-I", "-S", "-c", STREAM)))
+    lab.start(SERVICE_HOST, DOWNLOAD_SERVER)
     exposed(lab, "8443/tcp", "--to", f"{ADDRESSES[SERVICE_HOST]}:8443")
     lab.wait_until_ok()
     owner = lab.owner("expose-tcp-8443")
-    download = Conversations(lab, 8443)
+    download = BusyConnections(lab, PUBLIC, 8443)
     lab.inside(owner, "nft", "-f", "-", stdin=FIREWALL % "")
     until("a new connection", lambda: lab.ask(8443))
     assert download.survived()
@@ -155,13 +120,13 @@ def test_a_copy_of_a_gateway_is_kept_out_and_named(lab):
     owner = lab.owner()
     for folder in ("lib", "etc/bgplb"):
         shutil.copytree(lab.disk_folder / owner / folder, lab.disk_folder / COPY / folder, dirs_exist_ok=True)
-    conversations = Conversations(lab)
+    connections = BusyConnections(lab, PUBLIC, 443)
     for service in lab.machine(owner).services:
         lab.start(COPY, service)
     named = f"gateway {owner} has a duplicate, as after cloning a disk: the host {COPY} at {ADDRESSES[COPY]}"
     until("the duplicate in status", lambda: any(named in each for each in lab.status()["verdict"]["reasons"]))
     assert "bgplb-e0" not in lab.inside(COPY, "ip", "link")
-    assert conversations.survived()
+    assert connections.survived()
     assert lab.owner() == owner
     lab.power_off(COPY)
 

@@ -1,5 +1,6 @@
-"""Notifications from pods, and a restore of the cluster's server, with the chart on real nodes. They run in order."""
+"""Notifications, a restore of the server and a forward to a LAN host, with the chart on real nodes. Run in order."""
 
+import json
 import os
 import re
 import shlex
@@ -7,13 +8,14 @@ from contextlib import closing
 
 import pytest
 import yaml
-from bgplb_lab import addresses, kubectl, observe
+from bgplb_lab import addresses, cluster, configs, kubectl, observe
 from bgplb_lab.demo import EDGE
 from bgplb_lab.pods import chart, events
 from bgplb_lab.programs import DEPLOY
 from bgplb_lab.topology import ProxyMode
 
 from tests.docs.pages import read_page
+from tests.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
 from tests.lab.rented_server import SITE, RentedServerLab
 from tests.lab.standing import need_machine, or_skip, standing
 from tests.notify.receivers import HttpReceiver, inside
@@ -83,3 +85,20 @@ def test_the_printed_commands_bring_the_cluster_to_a_restored_server(lab):
     assert kubectl.reached_ns(lab, *addresses.SERVICES)
     assert observe.pool(lab)["epoch"] > epoch
     assert events.drain_owner(lab).lost == 0
+
+
+def test_flushing_the_owners_ruleset_resets_no_forwarded_download(lab):
+    """Comes last, because it also removes kube-proxy's rules."""
+    address, port = "192.0.2.100", 8443
+    lab.start("worker-1", DOWNLOAD_SERVER)
+    forward = {"address": address, "protocol": "TCP", "port": port, "to": addresses.WORKER, "toPort": port}
+    spec = {"gatewayRef": "default", "addresses": [address], "forwards": [forward], "autoAssign": False}
+    kubectl.apply(lab, cluster.stated([{**configs.POOL, "metadata": {"name": "forward"}, "spec": spec}]))
+    kubectl.kubectl(lab, "wait", "--for=condition=Ready", "--timeout=50s", "eippool/forward")
+    wait_ok(lab)
+    pools = json.loads(lab.server.run("bgplb", "status", "-o", "json"))["pools"]
+    (owner,) = (pool["owner"] for pool in pools if pool["name"] == "forward")
+    download = BusyConnections(lab, address, port)
+    lab.inside(owner, "nft", "flush", "ruleset")
+    lab.server.wait(lambda: "bgplb" in lab.inside(owner, "nft", "list", "tables"), "the return of bgplb's rules")
+    assert download.survived()
