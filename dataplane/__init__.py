@@ -4,4 +4,4 @@ Desired and actual state are plain values (:mod:`dataplane.model`); :mod:`datapl
 other modules are adapters that read the kernel and perform what the comparison asks for.
 """
 
-from dataplane import aliases  # noqa: F401  (installs the import hook)
+import fsm  # noqa: F401  (installs the compatibility layer)

@@ -1,3 +1,3 @@
 """The daemons and the command line."""
 
-import dataplane.aliases  # noqa: F401  (installs the import hook)
+import fsm  # noqa: F401  (installs the compatibility layer)

@@ -7,4 +7,4 @@ In names and JSON keys, `floor` is the *baseline*: the time that BIRD and BFD al
 fault. README.md lists the modules.
 """
 
-import dataplane.aliases  # noqa: F401  (installs the import hook)
+import fsm  # noqa: F401  (installs the compatibility layer)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bgplb_lab.conditions import IDEAL, Conditions
 
-from dataplane.aliases import MODULES
+from fsm._compat.tables import MODULES
 from fsm.types import PROFILES
 from orchestrator.cli import verify
 

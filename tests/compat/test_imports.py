@@ -5,6 +5,7 @@ A release adds to that file, and nothing is ever removed from it.
 """
 
 import inspect
+import re
 import subprocess
 import sys
 from importlib import import_module
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.aliases import MODULES
+from fsm._compat.tables import MODULES
 
 RELEASED = [line.split() for line in Path(__file__).with_name("python_names.txt").read_text().splitlines()]
 
@@ -25,7 +26,8 @@ def breaks(module, entry):
         return not any(name in inspect.get_annotations(base) for base in getattr(owner, "__mro__", ()))
     if not is_function:
         return False
-    released = list(filter(None, parameters.split(",")))
+    renamed = getattr(getattr(owner, name), "released_keywords", {})
+    released = [re.sub(r"\w+", lambda m: renamed.get(m[0], m[0]), each) for each in parameters.split(",") if each]
     positional = [each for each in released if not each.endswith("=")]
     signature = inspect.signature(getattr(owner, name))
     current = [each for each in signature.parameters.values() if each.name not in ("self", "cls")]

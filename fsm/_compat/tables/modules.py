@@ -1,14 +1,4 @@
-"""Keeps the import paths of earlier releases working. Our own code uses the current paths only.
-
-The map of old to new paths is here because `dataplane` is the lowest layer with moved modules. `fsm` must be free of
-side effects, so it has no import hook.
-"""
-
-import sys
-from collections.abc import Sequence
-from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import CodeType, ModuleType
+"""Modules that were moved or split after a release."""
 
 MODULES: dict[str, str] = {
     "bgplb_lab.absence": "bgplb_lab.faults.control_plane",
@@ -48,6 +38,7 @@ MODULES: dict[str, str] = {
     "bgplb_lab.trace": "bgplb_lab.guest.traceroute",
     "bgplb_lab.work": "bgplb_lab.egress.workload",
     "bgplb_lab.world": "bgplb_lab.lab",
+    "dataplane.aliases": "fsm._compat.tables",
     "dataplane.aside": "dataplane.host.loop_thread",
     "dataplane.capabilities": "dataplane.host.capabilities",
     "dataplane.conntrack.order": "dataplane.conntrack.control",
@@ -201,44 +192,3 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "orchestrator.wiring.orchestrator": ("orchestrator.wiring.replica",),
 }
 """Current path to the modules that took over some of its released names."""
-
-
-class _AliasLoader(SourceFileLoader):
-    """Resolves a module's import path from an earlier release to the module at its current path."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        sys.modules[self.name] = import_module(MODULES[self.name])
-
-    def get_code(self, fullname: str) -> CodeType:
-        """Return code that runs the moved module as `__main__`, so that `python -m OLD_PATH` still works."""
-        return compile(f"import runpy; runpy.run_module({MODULES[fullname]!r}, run_name='__main__')", fullname, "exec")
-
-
-class _ForwardingLoader(SourceFileLoader):
-    """Loads a module and forwards lookups of moved names to their new modules, lazily to avoid import cycles."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        def forward(name: str) -> object:
-            is_own = name.startswith("__") or PathFinder.find_spec(name, vars(module).get("__path__", []))
-            for home in () if is_own else SPLIT.get(self.name) or (MODULES[self.name],):
-                if hasattr(found := import_module(home), name):
-                    return getattr(found, name)
-            raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
-
-        super().exec_module(module)
-        vars(module)["__getattr__"] = forward
-
-
-class _Finder:
-    @staticmethod
-    def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in MODULES and name not in SPLIT:
-            return None
-        spec = PathFinder.find_spec(name, path)
-        if spec is None or spec.origin is None:
-            return ModuleSpec(name, _AliasLoader(name, ""))
-        spec.loader = _ForwardingLoader(name, spec.origin)
-        return spec
-
-
-sys.meta_path.insert(0, _Finder)

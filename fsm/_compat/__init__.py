@@ -1,0 +1,25 @@
+"""The compatibility layer: keeps the Python names of earlier releases working. Our own code never uses them.
+
+It is an import hook, and lives here because every package imports `fsm`. No other module of `fsm` depends on it.
+A file in `tables` may define:
+
+- `MODULES`: released module path to current path.
+- `SPLIT`: current module to the modules that took over some of its released names. A released function without a
+  successor lives on in the `_compat` package of `orchestrator` or `dataplane`, and is found this way too.
+- `NAMES`: for each current module, its released names. Classes and functions to the left of the last part have their
+  current names::
+
+      "Duty": "Controller"                         a name in the module
+      "Issued": "orchestrator.pki.issue:Issued"    a name that is now in another module
+      "Controller.told": "on_update"               a method, attribute or field; subclasses may override it
+      "LeaderLoop.turns": "pacer.passes"           a member that is now in a collaborator
+      "Controller.on_update(place)": "key"         a keyword argument; a constructor is `Class.__init__`
+
+Type checkers do not see these names, so mypy rejects them in our source. `tests/conftest.py` rejects them in tests.
+"""
+
+import sys
+
+from fsm._compat.modules import Finder
+
+sys.meta_path.insert(0, Finder)

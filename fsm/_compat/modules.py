@@ -1,0 +1,107 @@
+"""The import hook: resolves released module paths, and adds the released names to each module that is imported."""
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+
+from fsm._compat import members
+from fsm._compat.tables import MODULES, NAMES, SPLIT
+
+
+class Finder:
+    """A meta path finder for the modules that the tables name."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in MODULES and name not in SPLIT and name not in NAMES:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is None or spec.origin is None:
+            return ModuleSpec(name, _MovedLoader(name, "")) if name in MODULES else None
+        spec.loader = _AliasingLoader(name, spec.origin)
+        return spec
+
+
+class _MovedLoader(SourceFileLoader):
+    """Makes a released path give the same module object as the current path."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        members.note_use(self.name)
+        sys.modules[self.name] = import_module(MODULES[self.name])
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Return code that runs the moved module as `__main__`, so that `python -m OLD_PATH` still works."""
+        return compile(f"import runpy; runpy.run_module({MODULES[fullname]!r}, run_name='__main__')", fullname, "exec")
+
+
+class _AliasingLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        members.install(module, NAMES.get(self.name, {}))
+        module.__class__ = _Module
+
+
+class _Module(ModuleType):
+    """A module whose released names can be read, imported with `*`, and patched."""
+
+    def __getattr__(self, name: str) -> object:
+        if name == "__all__":
+            return sorted(_public_names(self))
+        found = _resolve(self, name)
+        if found is None:
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+        members.note_use(f"{self.__name__}.{name}")
+        home, current = found
+        value = getattr(home, current)
+        keywords = members.keywords_of(NAMES.get(home.__name__, {}), current)
+        return members.translating(value, keywords) if keywords else value
+
+    def __setattr__(self, name: str, value: object) -> None:
+        found = None if name in vars(self) or isinstance(value, ModuleType) else _resolve(self, name)
+        if found is None:
+            super().__setattr__(name, value)
+        else:
+            members.note_use(f"{self.__name__}.{name}")
+            setattr(*found, value)
+
+    def __delattr__(self, name: str) -> None:
+        """Delete a name. `mock.patch` deletes a released name and restores it if it is gone, so keep a way back."""
+        found = None if name in vars(self) else _resolve(self, name)
+        if found is None:
+            super().__delattr__(name)
+        else:
+            _deleted[self.__name__, name] = found
+            delattr(*found)
+
+
+_deleted: dict[tuple[str, str], tuple[ModuleType, str]] = {}
+
+
+def _resolve(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
+    """Return the module and the name that replace the released `name`, or None if there is no such name."""
+    if current := NAMES.get(module.__name__, {}).get(name):
+        path, _, current = current.rpartition(":")
+        return import_module(path) if path else module, current
+    if name.startswith("__") or PathFinder.find_spec(name, vars(module).get("__path__", [])):
+        return None  # a submodule that is not imported yet
+    for home in map(import_module, _successors(module)):
+        if name in vars(home):
+            return home, name
+        if found := _resolve(home, name):
+            return found
+    return _deleted.get((module.__name__, name))
+
+
+def _successors(module: ModuleType) -> tuple[str, ...]:
+    """Return the modules that have names of `module`: its parts, and its new path if it has become a package."""
+    name = module.__name__
+    return (*([MODULES[name]] if name in MODULES else ()), *SPLIT.get(name, ()))
+
+
+def _public_names(module: ModuleType) -> set[str]:
+    names = {*vars(module), *filter(str.isidentifier, NAMES.get(module.__name__, ()))}
+    for home in map(import_module, _successors(module)):
+        names |= _public_names(home)
+    return {name for name in names if not name.startswith("_")}
