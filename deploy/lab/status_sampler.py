@@ -7,7 +7,7 @@ import json
 import time
 
 from orchestrator.cli.environment import CliError, Environment
-from orchestrator.cli.status import status_now
+from orchestrator.client.status import status_now
 
 EVERY_S = 0.5
 

@@ -105,7 +105,7 @@ def look(env: Environment, kubeconfig: Path | None, *, everywhere: bool, aloud: 
 
 
 def _check_all_hosts(env: Environment) -> "Iterable[Finding]":
-    from orchestrator.cli.status import status_now
+    from orchestrator.client.status import status_now
     from orchestrator.doctor.finding import skipped
     from orchestrator.doctor.members import check_others
 
@@ -125,7 +125,7 @@ def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
 
     from dataplane.host import atomic_file
     from orchestrator.cli.fsm import history_now
-    from orchestrator.cli.status import status_now
+    from orchestrator.client.status import status_now
     from orchestrator.daemon.process import VERSION
     from orchestrator.doctor import bundle, files
 

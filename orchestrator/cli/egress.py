@@ -7,7 +7,7 @@ import typer
 
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment, with_store
 from orchestrator.cli.output import Format, structured, table
-from orchestrator.cli.requests import ask_leader
+from orchestrator.client.requests import ask_leader
 from orchestrator.status.history import day
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from orchestrator.cli.environment import (
     environment,
 )
 from orchestrator.cli.output import age, edge_texts, structured, table
-from orchestrator.cli.sources import look, require_readable
+from orchestrator.client.sources import look, require_readable
 from orchestrator.status.history import order, told
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ import typer
 from orchestrator.cli.drain_progress import await_empty
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.gateway_remove import remove
-from orchestrator.cli.requests import ask_leader
+from orchestrator.client.requests import ask_leader
 
 app = typer.Typer(
     no_args_is_help=True,

@@ -114,7 +114,7 @@ def _check_name(gateway: str) -> None:
 
 
 def _status(env: Environment, login: Path) -> dict[str, Any]:
-    from orchestrator.cli.status import status_now
+    from orchestrator.client.status import status_now
 
     return status_now(env, None, login, None)
 
@@ -122,7 +122,7 @@ def _status(env: Environment, login: Path) -> dict[str, Any]:
 def _drain(env: Environment, login: Path, gateway: str, timeout_s: float) -> None:
     """Move the gateway's pools without packet loss. Raises CliError if they have nowhere to go."""
     from orchestrator.cli.drain_progress import await_empty
-    from orchestrator.cli.requests import ask_leader
+    from orchestrator.client.requests import ask_leader
 
     pools = [pool for pool in _status(env, login)["pools"] if gateway in (pool["owner"], pool["target"])]
     fix = "its access is not revoked; --force removes it anyway"

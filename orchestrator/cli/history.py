@@ -10,7 +10,7 @@ from orchestrator.cli.egress import show_history
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
 from orchestrator.cli.fsm import read_dump, read_policy
 from orchestrator.cli.output import Format, structured, table
-from orchestrator.cli.status import status_now
+from orchestrator.client.status import status_now
 from orchestrator.status.history import day, summaries
 from orchestrator.status.units import duration
 

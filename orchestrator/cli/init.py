@@ -244,7 +244,7 @@ def root_access(env: Environment) -> "Access":
 
 def _unready(env: Environment, server: "Server") -> "list[Finding]":
     """Return a failed check if etcd, the leader or the edge agent is not up yet. Ignores pools and the firewall."""
-    from orchestrator.cli.status import status_now
+    from orchestrator.client.status import status_now
     from orchestrator.doctor.finding import fail
 
     try:

@@ -20,7 +20,7 @@ from orchestrator.cli.environment import (
     environment,
     with_store,
 )
-from orchestrator.cli.requests import ask_leader
+from orchestrator.client.requests import ask_leader
 
 if TYPE_CHECKING:
     from fsm.records import Identity, PoolSpec

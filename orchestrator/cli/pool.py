@@ -18,7 +18,7 @@ from orchestrator.cli.environment import (
     environment,
 )
 from orchestrator.cli.output import Format, structured, table
-from orchestrator.cli.requests import ask_leader
+from orchestrator.client.requests import ask_leader
 
 app = typer.Typer(
     no_args_is_help=True,

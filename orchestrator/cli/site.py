@@ -141,8 +141,9 @@ def _await_site(env: Environment, plan: "Plan", login: Path) -> None:
 
     Raises CliError on timeout.
     """
-    from orchestrator.cli.status import status_now, when_well
+    from orchestrator.cli.status import when_well
     from orchestrator.cli.status_tables import show
+    from orchestrator.client.status import status_now
     from orchestrator.status.verdict import Word
 
     found = status_now(env, None, login, None)

@@ -3,20 +3,13 @@
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, SocketOption, environment
 from orchestrator.cli.output import Format, structured
-from orchestrator.cli.sources import look, require_readable
-
-if TYPE_CHECKING:
-    from orchestrator.config.cli import CliConfig
-    from orchestrator.store.keys import Keys
-    from orchestrator.store.port import KeyValue, Store
+from orchestrator.client.status import status_now
 
 POLL_S = 0.05
 AGAIN_S = 1.0
@@ -82,17 +75,6 @@ def status(
         raise typer.Exit(Exit.CHECK_FAILED if wait is None else Exit.TIMED_OUT)
 
 
-def status_now(env: Environment, pool: str | None, config: Path | None, socket: Path | None) -> dict[str, Any]:
-    """Fetch the site's status from etcd or a daemon, and add its overall health as `verdict`. Raises CliError."""
-    from orchestrator.status.verdict import verdict
-
-    found = look(env, config, socket, {"cmd": "status"}, partial(_read, env), prefer_cache=True)
-    if pool is not None:
-        _filter_to_pool(require_readable(found, pool), pool)
-    found["verdict"] = verdict(found)
-    return found
-
-
 def when_well(env: Environment, seen: Callable[[], dict[str, Any]], wait_s: int) -> dict[str, Any]:
     """Fetch the site's status with `seen` until its health is OK or `wait_s` has passed, and return the last status.
 
@@ -146,61 +128,3 @@ def _watch(env: Environment, seen: Callable[[], dict[str, Any]], *, wide: bool) 
                 print(f"{iso(env.wall_ms())} {now}", flush=True)
             last_message = now
             asyncio.run(env.clock.sleep(AGAIN_S))
-
-
-def _filter_to_pool(found: dict[str, Any], name: str) -> None:
-    """Filter the status in place to one pool and its edges and gateways. Raises CliError for an unknown pool."""
-    pools = [pool for pool in found["pools"] if pool["name"] == name]
-    if not pools:
-        raise CliError(Exit.NOT_FOUND, f"there is no pool '{name}'; 'bgplb status' lists all")
-    found["pools"] = pools
-    for kind in ("gateways", "edges"):
-        found[kind] = [one for one in found[kind] if one["group"] == pools[0]["group"]]
-
-
-async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str, Any]:
-    from orchestrator.store.keys import Keys
-
-    keys = Keys(cli.etcd.prefix)
-    earlier = await _list(store, keys.heartbeats_prefix)
-    from orchestrator.status import view  # slow import, overlapped with the wait for heartbeats
-
-    began = env.clock.now()
-    items: dict[str, KeyValue] = {}
-    revision = 0
-    for prefix in (
-        keys.agents_prefix,
-        keys.specs_prefix,
-        keys.machines_prefix,
-        keys.observed_all_prefix,
-        keys.leader,
-        keys.meta,
-    ):
-        snapshot = await store.list(prefix)
-        revision = max(revision, snapshot.revision)
-        items |= {kv.key: kv for kv in snapshot.items}
-    age_ms = round((env.clock.now() - began) * 1000)
-    items |= await _await_heartbeats(env, store, keys, earlier)
-    return view.status(items, keys, view.known_from(earlier, items, keys), revision=revision, age_ms=age_ms)
-
-
-async def _list(store: "Store", prefix: str) -> "dict[str, KeyValue]":
-    return {kv.key: kv for kv in (await store.list(prefix)).items}
-
-
-async def _await_heartbeats(
-    env: Environment, store: "Store", keys: "Keys", earlier: "dict[str, KeyValue]"
-) -> "dict[str, KeyValue]":
-    """Poll the daemons' heartbeat keys in etcd until all have changed since `earlier`, and return their latest values.
-
-    Polling stops after STALE_AFTER_MS even if some have not changed.
-    """
-    from fsm.types import STALE_AFTER_MS
-
-    until = env.clock.now() + STALE_AFTER_MS / 1000
-    while True:
-        await env.clock.sleep(POLL_S)
-        later = await _list(store, keys.heartbeats_prefix)
-        moved = all(key not in later or later[key].mod_revision != kv.mod_revision for key, kv in earlier.items())
-        if moved or env.clock.now() >= until:
-            return later

@@ -23,7 +23,7 @@ from fsm.records import (
 )
 from fsm.types import PROBE_UNFIT_AFTER
 from orchestrator.agents import local_status
-from orchestrator.cli import sources
+from orchestrator.client import sources
 from orchestrator.daemon.admin import Command
 from orchestrator.status import view
 from orchestrator.status.verdict import verdict

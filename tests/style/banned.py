@@ -16,6 +16,7 @@ OUTERMOST = (
     "orchestrator/daemon/process.py",
     "orchestrator/wiring/*",
     "orchestrator/cli/*",
+    "orchestrator/client/*",
     "deploy/lab/*",
 )
 ADAPTERS = (

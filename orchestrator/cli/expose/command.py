@@ -23,7 +23,8 @@ from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, out
 from orchestrator.cli.expose.report import report, rows, shared_source_warning
 from orchestrator.cli.host_setup import OpenFirewallOption
 from orchestrator.cli.output import Format, structured, table
-from orchestrator.cli.status import OutputOption, status_now
+from orchestrator.cli.status import OutputOption
+from orchestrator.client.status import status_now
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports

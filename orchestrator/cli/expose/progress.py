@@ -12,7 +12,7 @@ from fsm.records import PathFault, PoolSpec
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortRule
 from fsm.types import SERVICE_ABSENT, Probe
 from orchestrator.cli.environment import CliError, Environment, Exit
-from orchestrator.cli.status import status_now
+from orchestrator.client.status import status_now
 from orchestrator.intent.exposures import Json
 from orchestrator.status.verdict import UNCHECKED, Word, verdict
 

@@ -12,8 +12,8 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.cli.environment import CliError, Environment, Exit, with_store
 from orchestrator.cli.expose.progress import polls
 from orchestrator.cli.expose.selection import Request, open_ports
-from orchestrator.cli.requests import ask_leader
-from orchestrator.cli.status import status_now
+from orchestrator.client.requests import ask_leader
+from orchestrator.client.status import status_now
 from orchestrator.config.cli import CliConfig
 from orchestrator.intent.exposures import Json
 from orchestrator.intent.folder import read_now

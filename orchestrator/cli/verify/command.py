@@ -15,7 +15,7 @@ from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.listing import few
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
 from orchestrator.cli.main import plugin_hook
-from orchestrator.cli.status import AGAIN_S, status_now
+from orchestrator.cli.status import AGAIN_S
 from orchestrator.cli.verify import clients, drill
 from orchestrator.cli.verify.application import Protocol
 from orchestrator.cli.verify.datapath import ECHO, installed, table
@@ -30,6 +30,7 @@ from orchestrator.cli.verify.reports import (
     say,
     write,
 )
+from orchestrator.client.status import status_now
 
 STANDBY_WITHIN_S = 30
 """How long a test without arguments waits for a gateway that is starting to become a standby."""

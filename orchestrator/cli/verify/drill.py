@@ -11,12 +11,12 @@ from xml.etree import ElementTree
 
 from dataplane.host.programs import start_script
 from orchestrator.cli.environment import CliError, Environment, Exit
-from orchestrator.cli.requests import ask_leader
-from orchestrator.cli.status import POLL_S, status_now
 from orchestrator.cli.verify import loss, tcp_connect
 from orchestrator.cli.verify.application import Reply, Result
 from orchestrator.cli.verify.picture import Point, Scene, draw
 from orchestrator.cli.verify.readiness import obstacle
+from orchestrator.client.requests import ask_leader
+from orchestrator.client.status import POLL_S, status_now
 
 Json = dict[str, Any]
 EVERY_MS = 10

@@ -1,0 +1,165 @@
+"""A client's injectable dependencies, its configuration, and its access to etcd and to daemon sockets."""
+
+import os
+import pwd
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from fsm.ports import Clock
+from orchestrator.client.errors import BgplbError, ExitCode
+
+if TYPE_CHECKING:
+    from orchestrator.config.cli import CliConfig
+    from orchestrator.config.sections import Etcd
+    from orchestrator.store.port import Store
+
+T = TypeVar("T")
+ETC = Path("/etc/bgplb")
+RUN = Path("/run/bgplb")
+DEFAULT_FILES = ("cli.yaml", "orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml")
+"""Configuration files searched, in order, for the etcd settings when --config is not given."""
+
+
+def silence_grpc() -> None:
+    """Turn off gRPC's own logging, which duplicates our error messages. Call before importing grpc."""
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+
+
+def open_etcd(etcd: "Etcd", clock: Clock) -> "Store":
+    """Open the etcd store from within a running event loop. Raises BgplbError if a credential file is unreadable."""
+    silence_grpc()
+    from orchestrator.store.connect import as_daemon, open_store
+
+    try:
+        with as_daemon("orchestrator", etcd):  # root may be using the orchestrator's credentials
+            return open_store(etcd, clock)
+    except OSError as error:
+        text = f"{error.filename}: cannot be read: {error.strerror}; it is named in the section etcd"
+        raise BgplbError(ExitCode.BAD_INPUT, text) from error
+
+
+def _user() -> str:
+    if os.environ.get("SUDO_USER"):
+        return os.environ["SUDO_USER"]
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return f"uid {os.getuid()}"
+
+
+def _clock() -> Clock:
+    from orchestrator.daemon.clock import BootClock
+
+    return BootClock()
+
+
+def _wall_ms() -> int:
+    from orchestrator.daemon.clock import wall_ms
+
+    return wall_ms()
+
+
+@dataclass(frozen=True)
+class Environment:
+    """A client's external dependencies, replaceable in tests. `wall_ms` is for timestamps, never for timeouts."""
+
+    open_store: Callable[["Etcd", Clock], "Store"] = open_etcd
+    clock: Clock = field(default_factory=_clock)
+    wall_ms: Callable[[], int] = _wall_ms
+    user: Callable[[], str] = _user
+    is_root: Callable[[], bool] = lambda: os.geteuid() == 0
+    etc: Path = ETC
+    run: Path = field(default_factory=lambda: Path(os.environ.get("BGPLB_RUN_DIR") or RUN))
+
+
+def default_file(env: Environment) -> Path | None:
+    """Return the configuration file to use without --config: the first of DEFAULT_FILES in `env.etc`, or None."""
+    return next((env.etc / name for name in DEFAULT_FILES if (env.etc / name).is_file()), None)
+
+
+def cli_config(env: Environment, path: Path | None) -> "CliConfig":
+    """Load the CLI configuration, or the `etcd` section of a daemon's. Raises BgplbError listing every problem."""
+    from orchestrator.config.cli import CliConfig
+    from orchestrator.config.files import load
+    from orchestrator.config.problems import ConfigError
+
+    if path is None:
+        path = default_file(env)
+    if path is None:
+        text = (
+            "no configuration: this host is not set up yet. Run 'bgplb init' on the server, or on a gateway the "
+            f"'bgplb join' command that it prints. To manage an existing site, write {env.etc}/cli.yaml "
+            f"('bgplb config example cli' shows one) or give --config; none of {', '.join(DEFAULT_FILES)} is there"
+        )
+        raise BgplbError(ExitCode.BAD_INPUT, text)
+    try:
+        return load(path, CliConfig)
+    except ConfigError as error:
+        from orchestrator.config.edge_agent import EdgeAgentConfig
+        from orchestrator.config.node_agent import NodeAgentConfig
+        from orchestrator.config.orchestrator import OrchestratorConfig
+
+        for model in (OrchestratorConfig, EdgeAgentConfig, NodeAgentConfig):
+            try:
+                return CliConfig(etcd=load(path, model).etcd)
+            except ConfigError:
+                continue
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
+
+
+def with_store(
+    env: Environment, path: Path | None, action: Callable[["Store", "CliConfig"], Awaitable[T]], *, check: bool = True
+) -> T:
+    """Connect to the etcd named in the configuration file `path`, run `action` on it, and return the result.
+
+    Store errors are raised as BgplbError. Data in a newer format than this version supports is refused before `action`
+    runs; with `check` off, `action` must call `check_format` itself.
+    """
+    import asyncio
+
+    from orchestrator.store.generation import check_format
+    from orchestrator.store.keys import Keys
+    from orchestrator.store.port import StoreError, Unavailable
+    from orchestrator.store.records import RecordError
+
+    config = cli_config(env, path)
+
+    async def run() -> T:
+        store = env.open_store(config.etcd, env.clock)
+        try:
+            if check:
+                await check_format(store, Keys(config.etcd.prefix))
+            return await action(store, config)
+        except Unavailable as error:
+            from orchestrator.store.etcd_faults import tls_fault
+
+            if fault := await tls_fault(config.etcd, env.wall_ms()):
+                raise Unavailable(fault) from error
+            raise
+        finally:
+            await store.close()
+
+    try:
+        return asyncio.run(run())
+    except StoreError as error:
+        members = ", ".join(config.etcd.endpoints)
+        raise BgplbError(ExitCode.UNREACHABLE, f"{error} (etcd: {members})") from error
+    except RecordError as error:
+        raise BgplbError(ExitCode.CHECK_FAILED, f"etcd has data that this version can't read: {error}") from error
+
+
+def ask_socket(path: Path, request: dict[str, object], timeout_s: float = 5.0) -> dict[str, Any]:
+    """Send a request to a daemon's admin socket and return the response. Raises BgplbError."""
+    from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
+
+    try:
+        answer = ask(path, request, timeout_s)
+    except AdminError as error:
+        raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
+    except CommandRefused as error:
+        raise BgplbError(ExitCode.REFUSED, f"{path}: {error}") from error
+    if not isinstance(answer, dict):
+        raise BgplbError(ExitCode.UNREACHABLE, f"{path}: the response is not a JSON object; is this a bgplb socket?")
+    return answer
