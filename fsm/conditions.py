@@ -11,11 +11,12 @@ from fsm.availability import kubernetes_conditions, path_conditions
 from fsm.choice import candidates, moves_itself, rescuer
 from fsm.conntrack_sync import sync_conditions
 from fsm.edge_numbers import WITH_PAST, incarnation_of
-from fsm.evaluate import BAD, damped, wants_hold
+from fsm.evaluate import damped, wants_hold
 from fsm.local_traffic import drain_conditions, loses
 from fsm.pool_view import PoolView, all_edges_fresh, announced_still
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord
 from fsm.redundancy import absent_on, lost_node, remember
+from fsm.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
 from fsm.service import service_conditions
 from fsm.split import detours, split_conditions
 from fsm.types import MANUAL, SINGLE_GATEWAY, Heartbeat, Judgement, PoolState
@@ -74,9 +75,8 @@ def conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
         found.append(Condition("Impaired", "ClientsLackSomething", f"{owner.name}: {'; '.join(owner.lacking)}"))
     if owner is not None and owner.down_at:
         found += _partial_path(record, view, owner)
-    if record.state == PoolState.HELD and owner is not None and owner.judgement in BAD:
-        text = f"{owner.name} is {owner.judgement}, and no gateway takes over while the pool is held"
-        found.append(Condition("OwnerUnfit", "Held", text))
+    if owner is not None and owner_is_down(owner.judgement, owner.name == record.makeshift):
+        found += _failed_owner(record, owner)
     manual = record.state in RESTS and not moves_itself(record, view)
     if (record.state == PoolState.HELD or manual) and (armed := _perhaps_armed(view)):
         text = f"not acknowledged by {', '.join(armed)}, which may still fail the pool over"
@@ -98,6 +98,16 @@ def conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
     if errors:
         found.append(Condition("AgentError", "Refused", "; ".join(errors)))
     return tuple(_sanitised(condition) for condition in found)
+
+
+def _failed_owner(record: PoolRecord, owner: GatewayView) -> list[Condition]:
+    """Return a condition for a pool that stays on a failed owner, unless its state shows the outage already."""
+    if record.state in UNSERVED or record.state == PoolState.TERMINATING:
+        return []
+    text = f"{owner.name} is {owner.judgement}, and no gateway takes over"
+    if record.state == PoolState.HELD:
+        return [Condition(OWNER_UNFIT, "Held", f"{text} while the pool is held")]
+    return [Condition(OWNER_DOWN, "Damped", f"{text} until flap damping ends")]
 
 
 def _partial_path(record: PoolRecord, view: PoolView, owner: GatewayView) -> list[Condition]:

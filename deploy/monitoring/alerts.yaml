@@ -15,11 +15,12 @@ groups:
         annotations:
           summary: "{{ $labels.pool }} has no service: its traffic goes to {{ $labels.gateway }}, which does not answer"
       - alert: BgplbPoolUnserved
-        expr: max by (pool, type) (bgplb_pool_condition{type=~"EdgeDown|PathBlocked|ServiceDown|FamilyDown|NoLocalEndpoints"}) == 1
+        # BgplbStranded pages for that state, and without a delay.
+        expr: max by (pool, type) (bgplb_pool_unserved{type!="Stranded"}) == 1
         for: 5s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.pool }} has an owner, but clients are not served: {{ $labels.type }}"
+          summary: "{{ $labels.pool }} is not served: {{ $labels.type }}"
       - alert: BgplbNoEdge
         # Needs neither an orchestrator nor etcd: they may have died with the edge.
         expr: max(up{job="bgplb-edge"}) == 0

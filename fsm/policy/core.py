@@ -6,11 +6,11 @@ it is recorded only in the pool's record and history, and rewrites no policy.
 
 from dataclasses import replace
 
-from fsm.availability import outage
 from fsm.listing import few
 from fsm.policy.table import CONFIRMED, POLICY, ROUTED, E, PolicyDraft, S, Trigger, failover_state
 from fsm.policy.view import InnerAddresses, PolicyView, belongs_to, display_name, route_id
 from fsm.records import EgressPolicySpec, PolicyTransition, RetiredRoute
+from fsm.served import availability_of
 from fsm.wording import shown
 
 HISTORY_KEPT = 16
@@ -78,7 +78,7 @@ def current(policy: EgressPolicySpec, view: PolicyView) -> tuple[str, str]:
     pool = view.pools.get(policy.pool)
     state = str(failover_state(pool))
     if pool is None or state == S.STRANDED:
-        return state, outage(pool) or f"no gateway serves pool {policy.pool}"
+        return state, availability_of(pool).message
     return state, f"moving to {pool.target}" if pool.target else f"served by {pool.owner}"
 
 

@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from fsm.availability import outage
 from fsm.placement import rank
 from fsm.policy.view import PolicyView
 from fsm.records import EgressPolicySpec, PoolRecord, RetiredRoute, TenantPlace
+from fsm.served import UNSERVED, availability_of
 from fsm.table import Ignore, Row, State, Table
 from fsm.types import PoolState
 
@@ -113,16 +113,10 @@ def following(pool_state: str | None) -> str:
 
 
 def failover_state(pool: PoolRecord | None) -> str:
-    """Return the state that installed egress policies inherit from `pool`.
-
-    If the pool's automatic moves are paused, its state from before the pause is used. The result is Stranded (no
-    gateway carries the traffic) if the pool does not exist, or stays on its gateway through an outage because moves are
-    paused or its path is blocked.
-    """
-    if pool is None:
+    """Return the state that installed egress policies inherit from `pool`."""
+    if pool is None or not (pool.state in UNSERVED or availability_of(pool).served):
         return S.STRANDED
-    state = following(pool.held_from if pool.state == PoolState.HELD else pool.state)
-    return S.STRANDED if state == S.ACTIVE_HEALTHY and outage(pool) else state
+    return S.ACTIVE_HEALTHY if pool.state in (PoolState.HELD, PoolState.IDLE) else following(pool.state)
 
 
 @dataclass(frozen=True, slots=True)

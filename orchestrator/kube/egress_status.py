@@ -2,15 +2,14 @@
 
 from collections.abc import Iterator, Mapping
 
-from fsm.availability import outage
 from fsm.policy.core import current
-from fsm.policy.table import CONFIRMED, UNCONFIRMED, PolicyState
-from fsm.records import PoolRecord
+from fsm.policy.table import SERVED, UNCONFIRMED, PolicyState
+from fsm.served import availability_of
 from orchestrator.kube import patches
 from orchestrator.kube.events import news_of_tenants
 from orchestrator.kube.resources import POLICIES, WAYS_OUT, Json, Node, Object
 from orchestrator.kube.source import key_of
-from orchestrator.kube.status import SERVED, condition
+from orchestrator.kube.status import condition
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.egress import policy_view
 
@@ -18,11 +17,6 @@ from orchestrator.store.egress import policy_view
 def owns(namespace: Node | None, vpc: object, label: str) -> bool:
     """Return whether the namespace owns the VPC, that is, has the label `label` + `vpc`. True if `label` is empty."""
     return not label or (namespace is not None and f"{label}{vpc}" in namespace.metadata.labels)
-
-
-def _served(record: PoolRecord | None) -> bool:
-    """Return whether the pool of egress (SNAT) addresses has an active gateway and no known outage."""
-    return record is not None and record.state in SERVED and record.owner is not None and not outage(record)
 
 
 def for_way_out(
@@ -42,7 +36,7 @@ def for_way_out(
         status["conditions"] = [condition("Ready", True, "NoEgress", "this gateway offers no egress", generation)]
         yield from patches.status_of(WAYS_OUT, found, status, now)
         return
-    served = _served(record)
+    served, _, message = availability_of(record)
     if spec is not None and pool is not None:
         addresses = [prefix.partition("/")[0] for prefix in pool.addresses]
         status |= {"egressAddress": addresses, "egressSID": spec.locator}
@@ -50,7 +44,7 @@ def for_way_out(
         nodes = {"servingGatewayNode": record.owner, "standbyGatewayNode": record.standby}
         status |= {field: node for field, node in nodes.items() if node}  # the API server rejects null
     status["policies"] = sum(policy.gateway == name for policy in known.egress_policies().values())
-    why = "; ".join(errors) or (f"{record.owner} serves it" if served and record else "no gateway serves it")
+    why = "; ".join(errors) or (f"{record.owner} serves it" if served and record else message)
     reason = "Refused" if errors else "Served" if served else "NotServed"
     report = known.attachments.get(record.owner) if record is not None and record.owner else None
     crowded = report.crowded if report is not None else ""
@@ -97,18 +91,16 @@ def for_policy(
         accepted = False, "NoGatewayNodes", message
     else:
         accepted = True, "GatewayNodesRegistered", f"assigned to NetworkGateway {gateway.name}"
-    ready = _readiness(state, message, record) if accepted[0] else (False, "NotServed", accepted[2])
+    ready = _readiness(state, message) if accepted[0] else (False, "NotServed", accepted[2])
     status["conditions"] = [condition("Accepted", *accepted, generation), condition("Ready", *ready, generation)]
     news = tuple(news_of_tenants(found, status, POLICIES, ("Accepted",)))  # failover events go to the NetworkGateway
     yield from patches.status_of(POLICIES.within(found.metadata.namespace), found, status, now, news)
 
 
-def _readiness(state: str, message: str, pool: PoolRecord | None) -> tuple[bool, str, str]:
+def _readiness(state: str, message: str) -> tuple[bool, str, str]:
     """Return the status, reason and message of an accepted NetworkEgressPolicy's Ready condition."""
     if state == PolicyState.UNATTACHED:
         return False, "NoAttachment", message
     if state in UNCONFIRMED:
         return False, state, message
-    if state in CONFIRMED and state != PolicyState.STRANDED and _served(pool):
-        return True, "Served", message
-    return False, "NotServed", outage(pool) or message
+    return (True, "Served", message) if state in SERVED else (False, "NotServed", message)

@@ -1,12 +1,11 @@
 """Computes the Served condition and the public address of Local and port-sharing Services. No I/O."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 
-from fsm.availability import outage
 from fsm.listing import few
 from fsm.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unserved
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.served import availability_of
 from fsm.shared_ports import claim_faults
 from fsm.types import NO_ENDPOINTS, PoolState
 from orchestrator.kube.service import LONGEST_SENTENCE, Served, Service
@@ -68,7 +67,5 @@ def _without_endpoint(key: str, spec: PoolSpec, record: PoolRecord) -> Iterator[
 
 
 def _pool_down(record: PoolRecord) -> Iterable[Reason]:
-    if record.owner is None or record.state == PoolState.STRANDED:
-        return [("PoolDown", f"no gateway carries EIPPool {record.name}")]
-    why = outage(replace(record, conditions=tuple(each for each in record.conditions if each.type != NO_ENDPOINTS)))
-    return [("PoolDown", f"EIPPool {record.name}: {why}")] if why else []
+    pool = availability_of(record, ignoring=NO_ENDPOINTS)  # `_without_endpoint` explains that for each Service
+    return [] if pool.served else [("PoolDown", f"EIPPool {record.name}: {pool.message}")]

@@ -11,6 +11,7 @@ from fsm.overlap import span
 from fsm.places import DesiredPlace
 from fsm.records import EdgeGatewaySpec, GatewayWitness, LabelRequirement, PoolRecord, PoolSpec, Tunnel
 from fsm.redundancy import lost_node
+from fsm.served import availability_of
 from fsm.types import INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, PoolState, Probe, Session
 from fsm.witness import GatewayView, view_gateway
 from orchestrator.daemon.clock import iso
@@ -53,20 +54,18 @@ def condition(type_: str, holds: bool, reason: str, message: str, generation: in
 def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
     """Return the Kubernetes conditions Ready, Advertised, Progressing and Degraded for a pool's failover state."""
     state, found = PoolState(record.state), record.conditions
-    owner = f"{record.owner} carries it" if record.owner else "no gateway carries it"
-    served = state in SERVED and record.owner is not None
+    served, reason, message = availability_of(record)
+    carried = served or reason in UNSERVED_CONDITIONS  # such a fault does not stop the owner's announcement
     pending = next((c for c in found if c.type == NOT_ANNOUNCED), None)
-    announced = served and record.announce and state != S.IDLE and pending is None
-    why = pending.message if pending is not None else owner
+    announced = carried and record.announce and state != S.IDLE and pending is None
+    why = (str(state), f"{record.owner} carries it") if carried else (reason, message)
     # `Advertised` covers NOT_ANNOUNCED.
     faults = [c for c in found if c.type not in (NOT_ANNOUNCED, *INFORMATIONAL_CONDITIONS)]
     text = "; ".join(f"{c.type}: {c.message or c.reason}" for c in faults) or "no problems"
-    outage = next((c for c in found if c.type in UNSERVED_CONDITIONS), None)
-    ready = (False, outage.type, outage.message) if served and outage else (served, str(state), owner)
     return [
-        condition("Ready", *ready, generation),
-        condition("Advertised", announced, pending.reason if pending is not None else str(state), why, generation),
-        condition("Progressing", state not in AT_REST, str(state), record.cause or owner, generation),
+        condition("Ready", served, reason, message, generation),
+        condition("Advertised", announced, *((pending.reason, pending.message) if pending else why), generation),
+        condition("Progressing", state not in AT_REST, str(state), record.cause or message, generation),
         condition("Degraded", bool(faults), faults[0].type if faults else str(state), text, generation),
     ]
 

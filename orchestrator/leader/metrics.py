@@ -11,6 +11,7 @@ from fsm.effects import Done, Outcome
 from fsm.policy.table import PolicyState
 from fsm.ports import Clock
 from fsm.records import HistoryEntry, PoolRecord, Request
+from fsm.served import availability_of
 from fsm.types import PoolState
 from orchestrator.leader.transactions import Interpreter
 from orchestrator.leader.writes import Batch
@@ -147,6 +148,9 @@ def _pool_metrics(pools: Sequence[tuple[str, PoolRecord]], wall_ms: int) -> Iter
     condition = GaugeMetricFamily(
         "bgplb_pool_condition", "1 for each condition of the pool that is true", labels=["pool", "type"]
     )
+    unserved = GaugeMetricFamily(
+        "bgplb_pool_unserved", "1 while a pool is not served; `type` is the cause", labels=["pool", "type"]
+    )
     for name, record in pools:
         state_of.add_metric([name, record.state], 1)
         age.add_metric([name], max(0, wall_ms - record.since_ms) / 1000)
@@ -155,7 +159,9 @@ def _pool_metrics(pools: Sequence[tuple[str, PoolRecord]], wall_ms: int) -> Iter
             owner.add_metric([name, record.owner], 1)
         for found in sorted({condition.type for condition in record.conditions}):
             condition.add_metric([name, found], 1)
-    yield from (state_of, age, epoch, owner, condition)
+        if record.state != PoolState.TERMINATING and not (answer := availability_of(record)).served:
+            unserved.add_metric([name, answer.reason], 1)
+    yield from (state_of, age, epoch, owner, condition, unserved)
 
 
 def _gauge(name: str, text: str, number: float | None) -> Metric:

@@ -8,6 +8,7 @@ from enum import IntEnum, StrEnum, auto
 from typing import Any, NamedTuple
 
 from fsm.listing import few
+from fsm.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, Availability, availability
 from fsm.types import (
     EDGE_DOWN,
     INFORMATIONAL_CONDITIONS,
@@ -76,15 +77,15 @@ UNCHECKED = "unchecked"
 OLD_MS = 5000
 """Age beyond which a cached copy of the store is stale."""
 
-UNSERVED = frozenset({PoolState.PENDING, PoolState.STRANDED, PoolState.FAILURE_DETECTED, PoolState.WITHDRAWN})
 WELL = frozenset({"up", "passing", "fresh", "unseen"})
 DOWN = frozenset({Judgement.DEAD, Judgement.UNFIT})
 NO_EVIDENCE = "and no healthCheck is known to pass"
 CAUSE_LENGTH = 100
 """The most characters of the summary line that its cause may take."""
 
+_OWNER_FAULTS = (OWNER_UNFIT, OWNER_DOWN)
 _CONSEQUENCES = frozenset(
-    {"NoStandby", "FewStandbys", "Makeshift", "Damped", "EdgeUnreachable", "Suspect", "Impaired", "OwnerUnfit"}
+    {"NoStandby", "FewStandbys", "Makeshift", "Damped", "EdgeUnreachable", "Suspect", "Impaired", *_OWNER_FAULTS}
 )
 """Pool conditions that follow from a fault which has a reason of its own."""
 _BRIEF = {
@@ -201,19 +202,25 @@ def ranked_reasons(found: Json) -> list[Reason]:
 
 def displayed_states(found: Json) -> dict[str, str]:
     """Map each pool to its state for display. If it looks healthy but is not served, the fault takes its place."""
-    lost = set() if on_gateway(found) else set(lost_pools(found))
-    states = {}
-    for pool in found["pools"]:
-        faults = (each["type"] for each in pool["conditions"] if each["type"] in UNSERVED_CONDITIONS)
-        misleading = pool["name"] in lost and pool["state"] == PoolState.ACTIVE_HEALTHY
-        states[pool["name"]] = next(faults, "OwnerDown") if misleading else pool["state"]
-    return states
+    states = {pool["name"]: pool["state"] for pool in found["pools"]}
+    answers = {} if on_gateway(found) else _availabilities(found)
+    return states | {name: each.reason for name, each in answers.items() if states[name] == PoolState.ACTIVE_HEALTHY}
 
 
 def lost_pools(found: Json) -> list[str]:
     """Return the names of the pools that are not served."""
+    return [name for name, answer in _availabilities(found).items() if not answer.served]
+
+
+def _availabilities(found: Json) -> dict[str, Availability]:
+    """Return whether each pool is served, by name. Pools that are being deleted are left out."""
     health = {gateway["name"]: gateway["judgement"] for gateway in found["gateways"]}
-    return [pool["name"] for pool in _pools(found) if _is_lost(pool, health.get(pool["owner"], ""))]
+    answers = {}
+    for pool in _pools(found):
+        conditions = {each["type"]: each["message"] for each in pool["conditions"]}
+        owner_health = pool.get("owner_judgement") or health.get(pool["owner"], "")
+        answers[pool["name"]] = availability(pool["state"], pool["owner"], conditions, owner_health)
+    return answers
 
 
 def unconfirmed_pools(found: Json) -> dict[str, str]:
@@ -238,17 +245,6 @@ def unconfirmed_pools(found: Json) -> dict[str, str]:
         if results and Probe.PASSING not in results:
             unconfirmed[pool["name"]] = owner
     return unconfirmed
-
-
-def _is_lost(pool: Json, owner: str) -> bool:
-    """Return True if no gateway serves the pool. `owner` is its gateway's health, used if `pool` gives none.
-
-    An unhealthy gateway that is used as a last resort (condition `Makeshift`) counts as serving unless it is dead.
-    """
-    if pool["state"] in UNSERVED or pool["owner"] is None or _is_cut_off(pool):
-        return True
-    owner = pool.get("owner_judgement") or owner
-    return owner == Judgement.DEAD or (owner in DOWN and not _has(pool, "Makeshift"))
 
 
 def _is_cut_off(pool: Json) -> bool:
@@ -316,7 +312,7 @@ def _pool_reasons(found: Json) -> list[Reason]:
             f"{few(pools)}: {kind}: {message}",
             briefs.get(kind, "").replace("{}", few(pools)),
             condition=kind,
-            decisive=kind in UNSERVED_CONDITIONS or kind in ("OwnerUnfit", "OrderAwaited"),
+            decisive=kind in UNSERVED_CONDITIONS or kind in (*_OWNER_FAULTS, "OrderAwaited"),
         )
         for (kind, message), pools in names.items()
     ]

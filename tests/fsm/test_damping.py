@@ -8,6 +8,7 @@ from fsm.core import handle, resume
 from fsm.evaluate import damped, next_event
 from fsm.events import Event, PoolEvent
 from fsm.records import PoolRecord
+from fsm.served import availability_of
 from fsm.types import DAMPING_LONGEST_MS, Instant, PoolState
 from tests.fsm.world import ModelWorld, settled
 
@@ -79,6 +80,7 @@ def test_unfit_owner_waits_dead_does_not() -> None:
     world.think()
     assert world.state == S.ACTIVE_HEALTHY
     assert "Damped" in [c.type for c in world.machine.conditions]
+    assert availability_of(world.machine)[:2] == (False, "OwnerDown")
     world.power_cut("gw-a")
     world.think()
     assert world.state == S.FAILURE_DETECTED

@@ -130,9 +130,9 @@ BgplbCertificateEnds:
 BgplbPoolUnserved:
   at: 1m
   fires:
-    'bgplb_pool_condition{pool="web",type="EdgeDown"}': '1x10'
+    'bgplb_pool_unserved{pool="web",type="OwnerUnfit"}': '1x10'
   quiet:
-    'bgplb_pool_condition{pool="web",type="EdgeUnreachable"}': '1x10'
+    'bgplb_pool_unserved{pool="web",type="Stranded"}': '1x10'
 BgplbNoEdge:
   at: 2m
   fires:

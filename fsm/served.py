@@ -1,0 +1,57 @@
+"""The one rule for whether a pool is served. Status, notifications, Kubernetes, metrics and egress policies all use it.
+
+`bgplb status` imports this module, so it must not import the records, which are slow to load.
+"""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from fsm.types import UNSERVED_CONDITIONS, Judgement, PoolState
+
+if TYPE_CHECKING:
+    from fsm.records import PoolRecord
+
+UNSERVED = frozenset({PoolState.PENDING, PoolState.STRANDED, PoolState.FAILURE_DETECTED, PoolState.WITHDRAWN})
+"""The states in which a pool waits for a working gateway."""
+OWNER_UNFIT, OWNER_DOWN = "OwnerUnfit", "OwnerDown"
+"""Conditions: the pool stays on a failed owner because it is held; or for another reason, such as flap damping."""
+
+
+class Availability(NamedTuple):
+    """Whether clients reach a pool. `reason` is the type of the condition that prevents it, or else its state."""
+
+    served: bool
+    reason: str
+    message: str
+
+
+def availability(state: str, owner: str | None, conditions: Mapping[str, str], owner_health: str = "") -> Availability:
+    """Return whether a pool is served, and why. `conditions` maps the type of each of its conditions to the message.
+
+    `owner_health` is the owner's current `Judgement`, if the caller has the agents' reports. It overrides what the
+    leader recorded about the owner, so that the answer is also correct without a leader.
+    """
+    state = str(state)
+    if state == PoolState.TERMINATING:
+        return Availability(False, state, "it is being deleted")
+    if owner is None or state in UNSERVED:
+        return Availability(False, state, "no gateway carries the pool" + (f": {owner} has failed" if owner else ""))
+    recorded = next((kind for kind in (OWNER_UNFIT, OWNER_DOWN) if kind in conditions), "")
+    if owner_is_down(owner_health, "Makeshift" in conditions) if owner_health else recorded:
+        return Availability(False, recorded or OWNER_DOWN, conditions.get(recorded) or f"{owner} has failed")
+    if fault := next((kind for kind in conditions if kind in UNSERVED_CONDITIONS), ""):
+        return Availability(False, fault, conditions[fault] or fault)
+    return Availability(True, state, f"{owner} carries it")
+
+
+def availability_of(record: "PoolRecord | None", ignoring: str = "") -> Availability:
+    """Apply `availability` to a pool's record, without the condition `ignoring`. None is a pool with no record yet."""
+    if record is None:
+        return availability(PoolState.PENDING, None, {})
+    conditions = {each.type: each.message for each in record.conditions if each.type != ignoring}
+    return availability(record.state, record.owner, conditions)
+
+
+def owner_is_down(health: str, last_resort: bool) -> bool:
+    """Return whether an owner with this health carries nothing. One chosen as a last resort counts until it is dead."""
+    return health == Judgement.DEAD or (health == Judgement.UNFIT and not last_resort)

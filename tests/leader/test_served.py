@@ -1,0 +1,129 @@
+"""Every reader gives the same answer to whether a pool is served."""
+
+from dataclasses import asdict, replace
+
+import pytest
+
+from fsm.records import Condition, PoolSpec
+from fsm.records.services import LocalService, PoolServices
+from fsm.types import PoolState
+from orchestrator.kube import egress_status, service_status
+from orchestrator.kube import status as kube_status
+from orchestrator.kube.resources import Head, Metadata, Object
+from orchestrator.kube.service import Service
+from orchestrator.leader.metrics import ReplicaSource, replica_metrics
+from orchestrator.notify.changes import Snapshot, observe
+from orchestrator.status import view
+from orchestrator.status.egress import summary
+from orchestrator.status.verdict import displayed_states, verdict
+from tests.leader.model import KEYS
+from tests.leader.policy_site import ONE, WEB, active
+
+POOL = ONE.pool
+SERVING_STATES = {"ActiveHealthy", "Idle", "Held", "Draining", "PeerUpdated", "StandbyAdvertising"}
+OWNER_FAULTS = ["OwnerUnfit", "OwnerDown"]
+OUTAGES = [*OWNER_FAULTS, "EdgeDown", "PathBlocked", "FamilyDown", "ServiceDown", "NoLocalEndpoints"]
+HARMLESS = [
+    "AdvertisementPending", "AgentError", "Damped", "DrainPending", "EdgeUnreachable", "FewStandbys",
+    "FlowsUnprotected", "HoldPending", "Impaired", "IntentMissing", "LocalEndpointsMissing", "Makeshift",
+    "ManualFailover", "ManualPending", "NoStandby", "OrderAwaited", "PartialPath", "RemovalPending", "ServiceAbsent",
+    "ServiceDegraded", "ServiceRefused", "SingleGateway", "EdgesSplit", "Suspect",
+]  # fmt: skip
+
+
+def status_of(site):
+    site.replica.sync()
+    return view.status(site.server.items, KEYS, site.replica.known, now_s=site.clock.now(), revision=0, age_ms=0)
+
+
+def pool_in(status):
+    return next(each for each in status["pools"] if each["name"] == POOL)
+
+
+def condition(status, type_="Ready"):
+    return next(each for each in status["conditions"] if each["type"] == type_)
+
+
+def pool_condition(site, type_="Ready"):
+    return condition(kube_status.pool_status(site.replica.known, POOL, 1, (), None, {"type": "", "status": ""}), type_)
+
+
+def answers(site, status):
+    """Whether the pool is served, according to each reader."""
+    known = site.replica.known
+    (gateway,) = egress_status.for_way_out(Object(Metadata(ONE.name)), known, {}, "now")
+    (policy,) = egress_status.for_policy(Object(Metadata("web", "team")), known, True, {}, "now")
+    kubernetes = {
+        "EIPPool": pool_condition(site),
+        "RouteAdvertisement": condition(kube_status.route(known, known.pools[POOL], known.pool_specs()[POOL])[1]),
+        "NetworkGateway": condition(gateway.body["status"]),
+        "NetworkEgressPolicy": condition(policy.body["status"]),
+    }
+    found = {kind: ready["status"] == "True" for kind, ready in kubernetes.items()}
+    found["Service"] = service_status.served(Service(Head("shop", "team")), POOL, (), known) is None
+    found["policy count"] = summary(known)["served"] == 1
+    if known.pools[POOL].state != PoolState.TERMINATING:  # a deletion is no outage, so these leave the pool out
+        status = status | {"pools": [pool_in(status)]}
+        status["verdict"] = verdict(status)
+        samples = (each for metric in replica_metrics(ReplicaSource(pools=known.pools)) for each in metric.samples)
+        found["metric"] = POOL not in {each.labels["pool"] for each in samples if each.name == "bgplb_pool_unserved"}
+        found["verdict"] = status["verdict"]["word"] != "OUTAGE"
+        found["notification"] = POOL not in observe(status, Snapshot(), 0).snapshot.unserved
+    return found
+
+
+@pytest.mark.parametrize("state", PoolState)
+async def test_all_readers_agree_for_every_state_and_condition(state):
+    site = await active(WEB)
+    record, spec = site.machine(POOL), site.read(KEYS.spec("EIPPool", POOL), PoolSpec)
+    without_endpoints = replace(spec, services=PoolServices((LocalService("team/shop", "192.0.2.1"),)))
+    for owner in (record.owner, None):
+        for kind in (None, *OUTAGES, *HARMLESS):
+            conditions = (Condition(kind, "Reason", "message"),) if kind else ()
+            site.put(KEYS.spec("EIPPool", POOL), without_endpoints if kind == "NoLocalEndpoints" else spec)
+            site.put(KEYS.machine("pool", POOL), replace(record, state=state, owner=owner, conditions=conditions))
+            status = status_of(site)  # it takes these two from the agents' reports, which show no fault here
+            pool_in(status)["conditions"] = list(map(asdict, conditions))
+            pool_in(status)["owner_judgement"] = "dead" if kind in OWNER_FAULTS else "healthy"
+            found = answers(site, status)
+            served = state in SERVING_STATES and owner is not None and kind not in OUTAGES
+            assert found == dict.fromkeys(found, served), (owner, kind)
+
+
+async def test_a_held_pool_with_a_dead_owner_is_neither_served_nor_advertised():
+    site = await active(WEB)
+    assert (await site.request("hold", POOL)).accepted
+    site.power_cut(owner := site.machine(POOL).owner)
+    await site.round(site.replica, ticks=8)
+    assert site.state(POOL) == ("Held", owner)
+    assert not any(answers(site, status_of(site)).values())
+    for type_ in ("Ready", "Advertised"):
+        assert [pool_condition(site, type_)[field] for field in ("status", "reason")] == ["False", "OwnerUnfit"]
+
+
+async def test_a_pool_that_was_held_while_stranded_is_served_once_its_owner_is_back():
+    site = await active(WEB)
+    for gateway in site.gateways:
+        site.power_cut(gateway)
+    await site.round(site.replica, ticks=8)
+    assert (await site.request("hold", POOL)).accepted
+    site.power_on(site.machine(POOL).owner)
+    await site.round(site.replica, ticks=40)
+    assert site.machine(POOL).held_from == "Stranded"
+    assert all(answers(site, status_of(site)).values())
+
+
+async def test_no_condition_names_a_failed_owner_as_the_carrier():
+    site = await active(WEB)
+    site.put(KEYS.machine("pool", POOL), replace(site.machine(POOL), state="FailureDetected", owner="gw-a", cause=""))
+    site.replica.sync()
+    messages = {pool_condition(site, type_)["message"] for type_ in ("Ready", "Advertised", "Progressing")}
+    assert messages == {"no gateway carries the pool: gw-a has failed"}
+
+
+async def test_status_sees_a_dead_owner_without_a_leader():
+    site = await active(WEB)
+    site.power_cut(site.machine(POOL).owner)
+    await site.round(ticks=8)
+    assert site.machine(POOL).state == "ActiveHealthy"
+    assert (verdict(status_of(site))["word"], displayed_states(status_of(site))[POOL]) == ("OUTAGE", "OwnerDown")
