@@ -55,11 +55,14 @@ def replica(lab: Lab, request: dict[str, Any]) -> dict[str, Any]:
 
 
 def pool(lab: Lab) -> dict[str, Any]:
-    """Return the pool's state and history, as in `bgplb fsm dump -o json`; raises Unreachable if it is unknown."""
+    """Return the pool's state and history, as in `bgplb fsm dump -o json`; raises Unreachable if it is unknown.
+
+    The home lab has no pool of its own. There, this is the first pool that the user has exposed.
+    """
     for machine in replica(lab, {"cmd": "dump", "history": HISTORY})["machines"]:
-        if machine["type"] == "pool" and machine["name"] == lab.topology.pool:
+        if machine["type"] == "pool" and lab.topology.pool in ("", machine["name"]):
             return dict(machine)
-    raise Unreachable(f"no orchestrator knows the pool {lab.topology.pool} yet")
+    raise Unreachable(f"no orchestrator knows the pool {lab.topology.pool or 'of an exposed port'} yet")
 
 
 def situation(lab: Lab, owner: str | None, with_standby: bool) -> tuple[dict[str, Any] | None, str]:
