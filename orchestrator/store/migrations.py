@@ -22,7 +22,7 @@ from orchestrator.store.records import RecordError, encode
 
 STEP_EVERY_S = 0.5
 FORMAT_1_VERSION = "0.1.0.dev0"
-"""The version that format 1 agents register with. Builds that contain this migration add a source digest."""
+"""The version that format 1 agents register with. Release 0.3.0 adds a source digest, and later ones count up."""
 NO_GROUP = "removed"
 """The group name for the config of an agent that is in no group. The leader then has it remove its tunnels."""
 

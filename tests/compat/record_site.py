@@ -1,6 +1,6 @@
 """Run a release in a lab and save what it stored as a fixture in tests/compat/sites. Needs root.
 
-    python -m tests.compat.record_site COMMIT [--egress]
+    python -m tests.compat.record_site VERSION [--egress]
 
 A fixture has the etcd keys, the manifests and the daemons' state files, byte for byte. It has no private keys.
 """
@@ -58,7 +58,7 @@ def stored(lab: Lab) -> dict[str, object]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("commit")
+    parser.add_argument("release")
     parser.add_argument("--egress", action="store_true", help="record a site with tenants, on the lab's kernel")
     parser.add_argument("--guest", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -66,13 +66,13 @@ def main() -> None:
         record(str(arguments.guest / "bin/bgplb"), True, arguments.guest / "results/site.json")
         return
     with tempfile.TemporaryDirectory() as name:
-        bgplb, results = install(arguments.commit, Path(name)), Path(name) / "results"
+        bgplb, results = install(arguments.release, Path(name)), Path(name) / "results"
         if arguments.egress:
-            argv = (sys.executable, "-m", "tests.compat.record_site", arguments.commit, "--guest", name)
+            argv = (sys.executable, "-m", "tests.compat.record_site", arguments.release, "--guest", name)
             assert usermode.run(argv, results, print, 1200) == 0
-            shutil.copyfile(results / "site.json", SITES / f"{arguments.commit}-egress.json")
+            shutil.copyfile(results / "site.json", SITES / f"{arguments.release}-egress.json")
         else:
-            record(bgplb, False, SITES / f"{arguments.commit}.json")
+            record(bgplb, False, SITES / f"{arguments.release}.json")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The released commits, and a way to run them."""
+"""The releases, and a way to run them."""
 
 import compileall
 import os
@@ -10,18 +10,19 @@ from pathlib import Path
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-RELEASES = ("7da83a8", "ab92f21", "efdd1f7")
-"""Oldest first."""
-PREVIOUS = os.environ.get("BGPLB_FROM", RELEASES[-1])
-"""The commit that the rolling upgrade tests start from."""
+RELEASES = {"0.1.0": "7da83a8", "0.2.0": "ab92f21", "0.3.0": "efdd1f7"}
+"""The commit of each release, oldest first."""
+PREVIOUS = os.environ.get("BGPLB_FROM", list(RELEASES)[-1])
+"""The release, or any commit, that the rolling upgrade tests start from."""
 
 
-def install(commit: str, folder: Path) -> str:
-    """Unpack a commit into `folder`/source and return its `bgplb` command. Skips the test without git history.
+def install(release: str, folder: Path) -> str:
+    """Unpack a release or a commit into `folder`/source and return its `bgplb` command. Skips without git history.
 
     Its virtual environment borrows this one's dependencies, so nothing is downloaded. Python does not process the .pth
     files of a borrowed directory, so no module can come from the editable installation of this checkout.
     """
+    commit = RELEASES.get(release, release)
     archive = subprocess.run(["git", "-C", str(REPOSITORY), "archive", commit], capture_output=True, check=False)
     if archive.returncode != 0:
         pytest.skip(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
@@ -33,7 +34,7 @@ def install(commit: str, folder: Path) -> str:
         compileall.compile_dir(source / package, quiet=1)  # on the lab's kernel, the folder is read-only
     (packages,) = folder.glob("lib/*/site-packages")
     (packages / "bgplb.pth").write_text(f"{source}\n{source}/deploy/python\n{Path(pytest.__file__).parents[1]}\n")
-    metadata = packages / "bgplb-0.1.0.dev0.dist-info"  # where these releases read their version and plug-ins
+    metadata = packages / "bgplb-0.1.0.dev0.dist-info"  # 0.1.0 to 0.3.0 all report this version
     metadata.mkdir()
     (metadata / "METADATA").write_text("Name: bgplb\nVersion: 0.1.0.dev0\n")
     plugins = tomllib.loads((source / "pyproject.toml").read_text())["project"]["entry-points"]["bgplb.cli"]

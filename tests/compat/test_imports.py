@@ -1,4 +1,4 @@
-"""Every module path and public name of ab92f21 and efdd1f7 still imports, and those of 7da83a8 that were only moved.
+"""Every module path and public name of 0.2.0 and 0.3.0 still imports, and those of 0.1.0 that were only moved.
 
 A line of python_names.txt is a module and its names. Functions carry their parameters; `name=` is keyword-only.
 A release adds to that file, and nothing is ever removed from it.

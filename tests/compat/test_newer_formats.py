@@ -24,7 +24,7 @@ from tests.cli.stand_ins import POOL, stage
 from tests.compat.stored import SITES
 
 KEYS = Keys()
-SITE = SITES["ab92f21"]
+SITE = SITES["0.2.0"]
 NEWER_STORE, NEWER_RECORD = encode({"format": FORMAT + 1}), b'{"schema": 2}'
 NEWER = {
     "format": Put(KEYS.meta, NEWER_STORE),

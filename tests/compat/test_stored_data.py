@@ -25,7 +25,7 @@ from tests.compat.stored import SITES
 from tests.contract.store.fake import FakeStore
 
 KEYS = Keys()
-OLDEST = SITES["7da83a8"]
+OLDEST = SITES["0.1.0"]
 LEGACY = {key: agent for key in OLDEST.store if (agent := legacy_config_owner(KEYS, key))}
 STATE_FILES = {"edge.json": EdgeState, "node.json": NodeState, "egress.json": EgressState, "store.json": Memory}
 TELEMETRY = {"traffic": TrafficReport, "tunnels": TunnelsReport}

@@ -46,8 +46,8 @@ def test_nothing_released_is_removed_and_nothing_becomes_required():
 
 if __name__ == "__main__":
     items = set()
-    for commit in RELEASES:
+    for release in RELEASES:
         with tempfile.TemporaryDirectory() as folder:
-            install(commit, Path(folder))
-            items |= surface_of(f"{folder}/bin/python", f"{folder}/source", [s for s in SITES if s.startswith(commit)])
+            install(release, Path(folder))
+            items |= surface_of(f"{folder}/bin/python", f"{folder}/source", [s for s in SITES if s.startswith(release)])
     RELEASED.write_text("".join(f"{item}\n" for item in sorted(items)))

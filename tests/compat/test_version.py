@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 
 from orchestrator.cli.main import app
 from orchestrator.store.migrations import FORMAT_1_VERSION
-from orchestrator.version import build_version
-from tests.compat.releases import REPOSITORY
+from orchestrator.version import RELEASE, build_version
+from tests.compat.releases import RELEASES, REPOSITORY
 
 
 def test_the_command_line_and_the_package_metadata_report_it():
@@ -19,6 +19,11 @@ def test_the_command_line_and_the_package_metadata_report_it():
     assert CliRunner().invoke(app, ["version"]).stdout.startswith(f"bgplb {version},")
     assert subprocess.check_output([sys.executable, "setup.py", "-V"], cwd=REPOSITORY, text=True).strip() == version
     assert Version(version) > Version(FORMAT_1_VERSION)
+
+
+def test_this_version_follows_every_release():
+    versions = [Version(version) for version in (*RELEASES, RELEASE)]
+    assert versions == sorted(set(versions))
 
 
 def test_it_changes_with_the_source_and_with_nothing_else(tmp_path):

@@ -28,5 +28,5 @@ def test_no_tenant_loses_a_packet_in_an_upgrade_or_downgrade(tmp_path: Path) -> 
 
 def test_a_compute_node_that_reports_no_policy_state_keeps_its_routes(tmp_path: Path) -> None:
     pinned(usermode.KERNEL)
-    argv = (sys.executable, "-m", "tests.egress.mixed_versions", install("ab92f21", tmp_path / "other"))
+    argv = (sys.executable, "-m", "tests.egress.mixed_versions", install("0.2.0", tmp_path / "other"))
     assert usermode.run(argv, tmp_path / "results", print, WITHIN_S) == 0

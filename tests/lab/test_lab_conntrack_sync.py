@@ -76,7 +76,7 @@ def test_a_closed_port_is_diagnosed_and_sync_needs_no_etcd() -> None:
 
 @pytest.mark.chaos
 def test_connections_survive_the_upgrade_to_tls_and_the_rollback(tmp_path: Path) -> None:
-    released = releases.install("ab92f21", tmp_path)
+    released = releases.install("0.2.0", tmp_path)
     with site(released, Profile.WAN) as lab:  # so many daemons start that a throttled host can stall for 150 ms
 
         def replace_gateways(bgplb: str) -> None:

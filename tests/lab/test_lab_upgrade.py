@@ -29,9 +29,9 @@ KEYS = Keys()
 
 
 @contextmanager
-def released_site(commit: str, folder: Path, kubernetes: bool = False) -> Iterator[Lab]:
+def released_site(release: str, folder: Path, kubernetes: bool = False) -> Iterator[Lab]:
     """A lab whose daemons, command line and etcd roles are those of a release."""
-    programs = replace(OWN_PROGRAMS, bgplb=other_version(folder, commit))
+    programs = replace(OWN_PROGRAMS, bgplb=other_version(folder, release))
     options = standard.Options(auth=Auth.CERTIFICATE, profile=standard.Profile.WAN, kubernetes=kubernetes)
     lab = Lab(f"u{os.getpid()}", print, standard.topology(options, programs))
     lab.programs = programs
@@ -79,15 +79,15 @@ def agent_json_keys(lab: Lab) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    ("commit", "source"),
+    ("release", "source"),
     [
         (PREVIOUS, "folder"),
         pytest.param(PREVIOUS, "kubernetes", marks=pytest.mark.chaos),
-        *(pytest.param(commit, "folder", marks=pytest.mark.chaos) for commit in RELEASES[1:-1]),
+        *(pytest.param(release, "folder", marks=pytest.mark.chaos) for release in list(RELEASES)[1:-1]),
     ],
 )
-def test_upgrade_from_a_release_and_rollback(tmp_path: Path, commit: str, source: str) -> None:
-    with released_site(commit, tmp_path, kubernetes=source == "kubernetes") as lab:
+def test_upgrade_from_a_release_and_rollback(tmp_path: Path, release: str, source: str) -> None:
+    with released_site(release, tmp_path, kubernetes=source == "kubernetes") as lab:
         previous, keys = versions(lab), agent_json_keys(lab)
         upgrade(lab)
         assert keys <= agent_json_keys(lab)
@@ -97,7 +97,7 @@ def test_upgrade_from_a_release_and_rollback(tmp_path: Path, commit: str, source
 
 @pytest.mark.chaos
 def test_upgrade_from_the_oldest_release(tmp_path: Path) -> None:
-    with released_site(RELEASES[0], tmp_path) as lab:
+    with released_site("0.1.0", tmp_path) as lab:
         desired = ("get", "--prefix", "--keys-only", KEYS.desired_all_prefix)
         assert "/base" in etcdctl(lab, *desired)
         upgrade(lab)

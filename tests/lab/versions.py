@@ -17,10 +17,10 @@ from tests.pinned import outside_time_limit
 END_S = 20.0
 
 
-def other_version(folder: Path, commit: str = PREVIOUS) -> str:
+def other_version(folder: Path, release: str = PREVIOUS) -> str:
     """Install a release in a folder, and return its command."""
     with outside_time_limit():
-        return install(commit, folder)
+        return install(release, folder)
 
 
 def registrations(lab: Lab, machine: str) -> int:

@@ -39,6 +39,7 @@ def test_later_is_newer_for_dpkg(build: ModuleType) -> None:
         build.version_of("0.1.0rc1", 1_800_000_002, "0000000000", False),
         build.version_of("0.1.0", 1_800_000_003, "0000000000", False),
         build.version_of("0.1.1.dev0", 1_800_000_004, "0000000000", False),
+        build.version_of("0.4.0.dev0", 1_700_000_000, "0000000000", False),
         build.version_of("0.10.0", 1_800_000_005, "0000000000", False),
     ]
     for older, newer in pairwise(versions):

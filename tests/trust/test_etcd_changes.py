@@ -93,7 +93,7 @@ def test_new_site_is_protected_before_the_second_apply(hosts: Hosts) -> None:
 
 
 def test_migration_loses_no_packet(hosts: Hosts, tmp_path: Path) -> None:
-    old_bgplb = releases.install("ab92f21", tmp_path / "release")
+    old_bgplb = releases.install("0.2.0", tmp_path / "release")
     hosts.boot(*ORCHESTRATORS, EDGE, *GATEWAYS)
     hosts.describe()
     pid = hosts["orch-1"].pid

@@ -260,7 +260,7 @@ async def test_the_legacy_transport_accepts_only_listed_peers(gateways: Gateways
 @pytest.mark.timeout(240)
 async def test_connections_survive_a_rolling_upgrade_and_the_rollback(gateways: Gateways, tmp_path: Path) -> None:
     """Each gateway comes back with an empty table, so every step depends on sync between the two versions."""
-    released = str(Path(releases.install("ab92f21", tmp_path / "released")).with_name("python"))
+    released = str(Path(releases.install("0.2.0", tmp_path / "released")).with_name("python"))
     one, other = gateways.names
 
     def reboot_and_take_over(name: str, peer: str, python: str) -> None:

@@ -1,4 +1,4 @@
-"""A site's real etcd cluster: first start, migration from release ab92f21, and growth."""
+"""A site's real etcd cluster: first start, migration from release 0.2.0, and growth."""
 
 import asyncio
 import http.client
@@ -55,7 +55,7 @@ def site(tmp_path: Path) -> Iterator[LoopbackSite]:
 
 @pytest.fixture(scope="module")
 def old_bgplb(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return Path(releases.install("ab92f21", tmp_path_factory.mktemp("release")))
+    return Path(releases.install("0.2.0", tmp_path_factory.mktemp("release")))
 
 
 def start_old_site(site: LoopbackSite, old_bgplb: Path, *numbers: int) -> None:
