@@ -4,7 +4,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
 
 from orchestrator.leader.writes import Batch
-from orchestrator.store.cache import ASKED, BASES
+from orchestrator.store.cache import Job
 
 ASIDE_S = 1.0
 """The retry delay in seconds. It is short because the cause may be transient and a retry is cheap."""
@@ -51,8 +51,7 @@ class Setbacks:
     def due(self, now: float) -> set[Hashable]:
         """Return the failed pools and store keys whose retry delay has just ended, and drop obsolete failures.
 
-        A non-empty result also includes the markers `BASES` and `ASKED`, which make the leader reconcile specs and
-        tunnel configuration, and process operator requests again.
+        A non-empty result also includes the jobs that write keys other than a pool's.
         """
         ended = {subject: failure for subject, failure in self._failures.items() if failure.until_s <= now}
         subjects = {subject for subject, failure in ended.items() if not failure.retried}
@@ -62,7 +61,7 @@ class Setbacks:
             elif failure.until_s + ASIDE_S <= now:
                 del self._failures[subject]  # no retry followed, so the work is no longer needed
                 self._logged.pop(subject, None)
-        return {*subjects, BASES, ASKED} if subjects else set()
+        return {*subjects, Job.CONFIG, Job.REQUESTS} if subjects else set()
 
     def problems(self) -> list[str]:
         """Return one status message for each pool, store key or request that fails to reconcile."""

@@ -17,7 +17,7 @@ from orchestrator.leader.backlog import Backlog, Priority
 from orchestrator.leader.deadlines import Deadlines
 from orchestrator.leader.epochs import named, was_given
 from orchestrator.leader.gateway_health import GatewayHealth
-from orchestrator.store.cache import BASES, Knowledge, Touched
+from orchestrator.store.cache import Job, Knowledge, Touched
 from orchestrator.store.rate_limit import Pace
 
 A_TURN = 200
@@ -54,7 +54,7 @@ class Lookout:
     def look(self, now: float) -> Touched:
         """Re-evaluate all gateways; returns the pools affected by changes since the last call.
 
-        The result includes the marker `BASES` if the set of flapping gateways changed, so that the leader's status is
+        The result includes `Job.CONFIG` if the set of flapping gateways changed, so that the leader's status is
         rewritten. Heartbeats age only up to when the cache was last current, so an etcd outage does not make agents
         look stale.
         """
@@ -74,7 +74,7 @@ class Lookout:
                     affected |= self._cache.timed.keys()
             if changed:
                 affected |= _machines(self._cache, {group.name})
-        return affected if self.restless == before else affected | {BASES}
+        return affected if self.restless == before else affected | {Job.CONFIG}
 
     def _health_of(self, group: EdgeGatewaySpec, needs: Needs, now: float) -> GatewayHealth:
         of_group = self._health.setdefault(group.name, {})

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from copy import copy
+from enum import StrEnum
 from itertools import islice
 from types import MappingProxyType
 from typing import TypeVar, cast
@@ -72,11 +73,20 @@ Stated = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec
 """The specs that come from users' manifests."""
 
 DELETED_KEPT = 10_000
-BASES, ASKED, EVERY, LOOK = "bases", "asked", "every", "look"
-"""Work items other than one state machine: tunnel configs, requests, all state machines, and a health evaluation."""
 
-Touched = set[MachineId | str]
-"""The state machines and work items that a change makes due."""
+
+class Job(StrEnum):
+    """Work of the leader other than reconciling one pool."""
+
+    CONFIG = "bases"  # write specs from manifests, agents' tunnel configuration and the leader's status
+    REQUESTS = "asked"  # answer operators' requests
+    HEALTH = "look"  # re-evaluate the gateways, as every pass does
+    ALL_POOLS = "every"
+    PERIODIC = "periodic"  # reconcile all pools, but after those that have changed
+
+
+Touched = set[MachineId | Job]
+"""The state machines and jobs that a change makes due."""
 
 
 class Knowledge:
@@ -250,8 +260,8 @@ class Knowledge:
                 if kind == NOTES_KIND:
                     return _put(self.specs, (kind, name), value, set())  # informational only
                 if kind in (NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND, DELETED_POOL_KIND):
-                    return _put(self.specs, (kind, name), value, {BASES})
-                return _put(self.specs, (kind, name), value, {BASES, machine_of(kind, name) or EVERY})
+                    return _put(self.specs, (kind, name), value, {Job.CONFIG})
+                return _put(self.specs, (kind, name), value, {Job.CONFIG, machine_of(kind, name) or Job.ALL_POOLS})
             case CounterPlace():
                 self.epoch_counter = value if isinstance(value, int) else 0
             case AgentPlace(role, name) if value is None and (role, name) not in self.agents:
@@ -259,7 +269,7 @@ class Knowledge:
             case AgentPlace(role, name):
                 fields = _significant_fields(value)
                 same = fields is not None and fields == _significant_fields(self.agents.get((role, name)))
-                return _put(self.agents, (role, name), value, set() if same else {BASES, EVERY})
+                return _put(self.agents, (role, name), value, set() if same else {Job.CONFIG, Job.ALL_POOLS})
             case MachinePlace(type_, name):
                 machine = MachineId(type_, name)
                 if isinstance(value, PoolRecord):
@@ -269,11 +279,11 @@ class Knowledge:
                 _put(self.timed, machine, value if timed else None, set())
                 return _put(self.records[type_], name, value, {machine})
             case DesiredPlace(type="group"):
-                return _put(self.bases, place, value, {BASES})
+                return _put(self.bases, place, value, {Job.CONFIG})
             case DesiredPlace(type="egress" | "tenant"):
-                return _put(self.egress, place, value, {BASES})
+                return _put(self.egress, place, value, {Job.CONFIG})
             case DesiredPlace(type="drill"):
-                return _put(self.drills, place, value, {BASES})
+                return _put(self.drills, place, value, {Job.CONFIG})
             case DesiredPlace(type="standby"):
                 return _put(self.standby_answers, place, value, set())
             case DesiredPlace(role, agent, type_, name):
@@ -285,14 +295,14 @@ class Knowledge:
                     del self._desired[machine]
                 return touched
             case ReportPlace(role, agent):
-                return _put(self.reports, (role, agent), value, {LOOK})
+                return _put(self.reports, (role, agent), value, {Job.HEALTH})
             case ObservedPlace(agent=agent, type="egress"):
-                return _put(self.attachments, agent, value, {BASES})
+                return _put(self.attachments, agent, value, {Job.CONFIG})
             case ObservedPlace(role, agent, type_, name):
                 machine = MachineId(type_, name)
                 return _put(self.told_of, (role, agent, machine), value, {machine})
             case RequestPlace(id_):
-                return _put(self.requests, id_, value, {ASKED})
+                return _put(self.requests, id_, value, {Job.REQUESTS})
         return set()
 
     def _reindex(self, machine: MachineId, before: object | None, after: object | None) -> None:

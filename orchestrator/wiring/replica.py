@@ -174,7 +174,7 @@ class Replica:
         It counts leader loop passes, plus the polls of etcd made while the replica rejects a restored or replaced
         store.
         """
-        return self.loop.turns + self.recollection.looks
+        return self.loop.pacer.progress + self.recollection.looks
 
     def _elected(self) -> bool:
         usable = self.mirror.ready.is_set() and self.recollection.unsupported is None

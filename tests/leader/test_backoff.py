@@ -9,7 +9,7 @@ import pytest
 from fsm.desired import pool_desired
 from fsm.kinds import KINDS
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
-from orchestrator.leader.loop import REFUSED_IN_A_ROW
+from orchestrator.leader.committer import REFUSED_IN_A_ROW
 from orchestrator.store.port import Guard, Op, Refused, TxnResult
 from tests.contract.store.fake import FakeStore
 from tests.leader.model import MAIL, WEB, World, group, other, pool, settled

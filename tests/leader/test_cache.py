@@ -33,5 +33,5 @@ def test_an_agent_that_registers_and_goes_again_and_again_has_all_looked_at_now_
     looked = 0
     for revision in range(1, 201, 2):
         for change in (Change(key, record, 1, revision, 0), Change(key, None, 0, revision + 1, 0)):
-            looked += cache.EVERY in known.apply((change,), revision / 1000)
+            looked += cache.Job.ALL_POOLS in known.apply((change,), revision / 1000)
     assert AT_ONCE < looked <= 2 * AT_ONCE

@@ -64,9 +64,9 @@ async def test_a_power_cut_is_decided_at_the_last_edges_word_and_nothing_is_writ
         seen = GatewayWitness(session, probe, missed, full_size="passing")
         world.put(key, replace(report, gateways={**report.gateways, owner: seen}))
         before = world.server.revision
-        leader.loop._wake.clear()
+        leader.loop.pacer._wake.clear()
         leader.sync()
-        assert leader.loop._wake.is_set(), "the next tick may be 200 ms away"
+        assert leader.loop.pacer._wake.is_set(), "the next tick may be 200 ms away"
         await leader.loop.turn()
         world.clock.seconds += 0.02
         return world.server.revision - before

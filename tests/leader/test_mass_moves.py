@@ -13,7 +13,7 @@ from fsm.overlap import PrefixIndex
 from fsm.places import DesiredPlace, MachineId
 from fsm.records import AgentBase, NodePoolReport, PoolRecord
 from orchestrator.intent.limits import MAX_GROUP_PREFIXES
-from orchestrator.leader import deadlines, loop, views
+from orchestrator.leader import committer, deadlines, pacing, views
 from orchestrator.leader.backlog import AGAINST_STARVATION, Backlog, Priority
 from orchestrator.leader.deadlines import Deadlines
 from orchestrator.leader.transactions import chunks
@@ -134,7 +134,7 @@ async def test_a_chunk_is_computed_while_the_previous_one_is_committed(
     monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     world, leader, store = await all_on_gw_a()
-    monkeypatch.setattr(loop, "SETTLED_AT_ONCE", 16)
+    monkeypatch.setattr(committer, "POOLS_PER_COMMIT", 16)
     counted, real, ahead = evaluations(leader, monkeypatch), store.txn, list[int]()
 
     async def txn(guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
@@ -220,7 +220,7 @@ async def test_new_pools_do_not_rebuild_the_prefix_index(monkeypatch: pytest.Mon
         return PrefixIndex(holders)
 
     monkeypatch.setattr(cache, "PrefixIndex", counted)
-    monkeypatch.setattr(loop, "SETTLED_AT_ONCE", 4)
+    monkeypatch.setattr(committer, "POOLS_PER_COMMIT", 4)
     _, leader, _ = await all_on_gw_a()
     assert built == [0]
     assert leader.known.told_prefixes().holders("198.18.0.0/31") == {MachineId("pool", p.name) for p in POOLS[:2]}
@@ -228,15 +228,15 @@ async def test_new_pools_do_not_rebuild_the_prefix_index(monkeypatch: pytest.Mon
 
 async def test_a_query_decodes_only_part_of_a_followers_backlog_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     world, _, _ = await all_on_gw_a()
-    monkeypatch.setattr(loop, "DECODED_AT_MOST", 20)
+    monkeypatch.setattr(pacing, "DECODED_AT_MOST", 20)
     follower = Replica(world, "orchestrator-2")
     follower.sync()
     waiting = follower.known.deferred
     follower.loop.catch_up()
     assert follower.known.deferred == waiting - 20
-    await follower.loop._follow()
+    await follower.loop.pacer.decode_after_burst()
     assert follower.known.behind, "changes may still be arriving"
-    await follower.loop._follow()
+    await follower.loop.pacer.decode_after_burst()
     assert len(follower.known.pools) == len(POOLS)
     assert not follower.known.behind
 

@@ -1,0 +1,22 @@
+"""Names that moved out of the leader's loop and the edge's pool controller."""
+
+NAMES: dict[str, dict[str, str]] = {
+    "orchestrator.leader.loop": {
+        "DECODED_AT_MOST": "orchestrator.leader.pacing:DECODED_AT_MOST",
+        "LeaderLoop.turns": "pacer.progress",
+        "Log": "orchestrator._compat.leader:Log",
+        "PERIODIC": "orchestrator._compat.leader:PERIODIC",
+        "POOLS_A_PERIOD": "orchestrator.leader.pacing:POOLS_PER_PERIOD",
+        "REFUSED_IN_A_ROW": "orchestrator.leader.committer:REFUSED_IN_A_ROW",
+        "RETRY_S": "orchestrator.leader.pacing:RETRY_S",
+        "SETTLED_AT_ONCE": "orchestrator.leader.committer:POOLS_PER_COMMIT",
+        "SETTLED_IN_A_ROW": "POOLS_PER_YIELD",
+        "SLOW_PAUSE": "orchestrator.leader.pacing:SLOW_PAUSE",
+        "SLOW_S": "orchestrator.leader.pacing:SLOW_S",
+        "TAKEN_IN_AT_ONCE": "orchestrator.leader.pacing:DECODED_PER_YIELD",
+        "TICK_S": "orchestrator.leader.pacing:TICK_S",
+    },
+    "orchestrator.store.cache": {
+        name: f"orchestrator._compat.leader:{name}" for name in ("ASKED", "BASES", "EVERY", "LOOK")
+    },
+}

@@ -1,0 +1,104 @@
+"""Decides when the leader's loop runs, and keeps long work from delaying heartbeats and failovers."""
+
+import asyncio
+from collections.abc import Callable, Collection, Sized
+from contextlib import suppress
+
+from fsm.places import MachineId
+from fsm.ports import Clock
+from orchestrator.leader.work import RESYNC, WorkSet
+from orchestrator.leader.writes import Batch
+from orchestrator.store.cache import Job, Knowledge
+
+TICK_S = 0.2
+"""The interval at which an idle loop checks heartbeat ages and deadlines."""
+RETRY_S = 0.05
+"""The delay after a failed commit. An incoming change cuts it short."""
+POOLS_PER_PERIOD = 2000
+"""Above this many pools the reconcile period grows in proportion, to keep its share of CPU time constant."""
+SLOW_S, SLOW_PAUSE = 0.02, 4
+"""A CONFIG job that takes longer than SLOW_S is not repeated for SLOW_PAUSE times its duration."""
+DECODED_PER_YIELD = 200
+"""Records decoded before yielding to the event loop, mainly for heartbeats: a few milliseconds of work."""
+DECODED_AT_MOST = 2000
+"""Records that a follower decodes for a query that cannot wait: few enough not to miss a heartbeat."""
+
+
+class Pacer:
+    """Holds the `work` for the next pass and starts that pass. `backlog` has the pools that earlier passes left."""
+
+    def __init__(self, clock: Clock, cache: Knowledge, backlog: Sized, period_s: float) -> None:
+        self._clock, self._cache, self._backlog, self._period_s = clock, cache, backlog, period_s
+        self.work = WorkSet()
+        self.progress = 0
+        """Advances even within a pass, because with a thousand pools and little CPU one pass can outlast the lease."""
+        self._wake = asyncio.Event()
+        self._resync_due_s = self._config_due_s = 0.0
+        self._deferred_before = 0
+
+    @property
+    def idle(self) -> bool:
+        """Whether no work is waiting."""
+        return not (self.work.pools or self.work.jobs or self._backlog)
+
+    def schedule(self, items: Collection[MachineId | Job]) -> None:
+        """Add `items` to the work, and start a pass if there are any."""
+        if items:
+            self.work.add(items)
+            self._wake.set()
+
+    async def wait_for_pass(self) -> None:
+        """Wait for work or the next tick. Once per period, make everything due whether it has changed or not."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(TICK_S):
+                await self._wake.wait()
+        self._wake.clear()
+        self.progress += 1
+        if (now := self._clock.now()) >= self._resync_due_s:
+            self.work.add(RESYNC)
+            self._resync_due_s = now + self._period_s * max(1, len(self._cache.pools) / POOLS_PER_PERIOD)
+
+    async def wait_for_retry(self) -> None:
+        """Pause after a failed pass."""
+        try:
+            async with asyncio.timeout(RETRY_S):
+                await self._wake.wait()
+        except TimeoutError:
+            self._wake.set()
+
+    def continue_if_busy(self) -> None:
+        """Start the next pass at once if this one left work, other than a postponed CONFIG job."""
+        postponed = {Job.CONFIG} if self._clock.now() < self._config_due_s else set()
+        if self._backlog or self.work.pools or self.work.jobs - postponed:
+            self._wake.set()
+
+    def run_config_job(self, job: Callable[[], list[Batch]], now: float) -> list[Batch]:
+        """Return the writes of `job`, or postpone it if its last run was slow."""
+        if now < self._config_due_s:
+            self.work.jobs.add(Job.CONFIG)
+            return []
+        batches = job()
+        took_s = self._clock.now() - now
+        self._config_due_s = now + (1 + SLOW_PAUSE) * took_s if took_s > SLOW_S else 0.0
+        return batches
+
+    async def let_others_run(self) -> None:
+        """Yield to the event loop in the middle of long work."""
+        self.progress += 1
+        await self._clock.sleep(0)
+
+    def decode_some(self) -> None:
+        """Decode up to DECODED_AT_MOST of the watch events that were deferred while this replica was a follower."""
+        self.work.add(self._cache.catch_up(self._clock.now(), DECODED_AT_MOST))
+
+    async def decode_all(self) -> None:
+        """Decode all deferred watch events, letting other tasks run in between."""
+        while self._cache.behind:
+            self.work.add(self._cache.catch_up(self._clock.now(), DECODED_PER_YIELD))
+            await self.let_others_run()
+
+    async def decode_after_burst(self) -> None:
+        """Decode a follower's deferred events once a burst of them is over, so that it can take over quickly."""
+        before, self._deferred_before = self._deferred_before, self._cache.deferred
+        if self._cache.deferred == before > DECODED_AT_MOST:
+            await self.decode_all()
