@@ -15,7 +15,7 @@ from dataplane.errors import KernelRefused
 from fsm.fence import Accepted
 from fsm.records import EdgePool, GatewayWitness, Plan
 from fsm.types import PROBE_UNFIT_AFTER
-from orchestrator.agents.edge import controller as edge_module
+from orchestrator.agents.edge import failover
 from orchestrator.agents.edge.controller import PoolSteering
 from orchestrator.agents.edge.health import as_told
 from orchestrator.agents.edge.plans import carried_out, choice, due_plans
@@ -91,7 +91,7 @@ async def test_what_it_sees_is_told_together_with_what_it_does(world: EdgeWorld)
 async def test_a_plan_that_hangs_does_not_keep_back_what_it_sees(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(edge_module, "ACTING_S", 0.05)
+    monkeypatch.setattr(failover, "REPORT_DELAY_S", 0.05)
     async with armed(world):
         go = asyncio.Event()
 

@@ -18,6 +18,7 @@ from fsm.records import Plan, PoolSpec
 from fsm.types import PoolState
 from orchestrator.agents.edge.commands import Orders
 from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.failover import FailoverExecutor
 from orchestrator.agents.edge.moves import Moves
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
@@ -230,7 +231,7 @@ PLANTED: dict[str, Planted] = {
          Step("kill_agent", 0.0, "edge", PoolState.PEER_UPDATED, 0.2)), edges=2,
     ),
     "a plan that the kernel shows is forgotten": Planted(
-        _says(PoolSteering, "_recovered"), ("S1", "S2"),
+        _idles(FailoverExecutor, "recover"), ("S1", "S2"),
         (NOBODY_LEADS, Step("disk_stops", 0.3), OWNER_DIES, Step("kill_agent", 0.8, "edge", lasting=0.2)),
     ),
     "a deaf watch is believed": Planted(

@@ -1,6 +1,17 @@
 """Names that moved out of the leader's loop and the edge's pool controller."""
 
 NAMES: dict[str, dict[str, str]] = {
+    "orchestrator.agents.edge.controller": {
+        "ACTING_PER_POOL_S": "orchestrator.agents.edge.failover:REPORT_DELAY_PER_POOL_S",
+        "ACTING_S": "orchestrator.agents.edge.failover:REPORT_DELAY_S",
+        "LOG_PAUSE_S": "orchestrator.agents.edge.reporting:LOG_PAUSE_S",
+        "PoolSteering.mapped": "reporter.mapped",
+        "PoolSteering.pools_changed": "reporter.pools_changed",
+    },
+    "orchestrator.agents.edge.failover": {
+        "Failovers": "orchestrator._compat.edge:Failovers",
+        "Hooks": "orchestrator._compat.edge:Hooks",
+    },
     "orchestrator.leader.loop": {
         "DECODED_AT_MOST": "orchestrator.leader.pacing:DECODED_AT_MOST",
         "LeaderLoop.turns": "pacer.progress",

@@ -1,7 +1,6 @@
 """Queues the leader's commands, which tell an edge to which gateway it must route each pool.
 
-Each command is persisted before it is applied, and retried until it succeeds. Its epoch, a number that increases with
-each change of owner, lets the edge reject outdated commands.
+Each command is persisted before it is applied, and retried until it succeeds.
 """
 
 import asyncio
@@ -59,6 +58,21 @@ class Orders:
         known = self._persisted.state.fence.pools.get(pool)
         if known is not None and known.command.owner != command.owner and not command.planned:
             self._failover.set()
+
+    def prefixes(self) -> frozenset[str]:
+        """Return the prefixes of the pending commands."""
+        return frozenset(prefix for command, _ in self.waiting.values() for prefix in command.prefixes)
+
+    async def wait(self, timeout_s: float) -> bool:
+        """Wait for new commands, and return whether any came."""
+        await self.rest()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self.wake.wait()
+        woken = self.wake.is_set()
+        self.wake.clear()
+        self.turns += 1
+        return woken
 
     async def rest(self) -> None:
         """After a burst of commands, wait for more to batch them. A command that fails a pool over ends the wait."""

@@ -1,42 +1,44 @@
-"""Executes an edge's failover plans: first the kernel, for whole cohorts of pools, and then the work per pool."""
+"""Fails pools over without the leader, by the plans that it sent in advance.
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+`start_due` decides, and `_execute` is the whole failover: first the kernel, for whole cohorts of pools, and only then
+the work per pool, the disk and the reports.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 from dataplane.errors import DataplaneError
+from dataplane.model import ROUTE_PROTOCOL
 from fsm import fence
 from fsm.records import GatewayWitness
 from orchestrator.agents.edge.cohorts import Cohorts, Key
+from orchestrator.agents.edge.health import Watch
 from orchestrator.agents.edge.moves import Moves, Order
-from orchestrator.agents.edge.plans import due_plans
-from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.edge.plans import carried_out, due_plans, told_of
+from orchestrator.agents.edge.reporting import Reporter
+from orchestrator.agents.edge.state import EdgeState, device_name
 from orchestrator.agents.edge.steering import Steering
+from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
 from orchestrator.agents.persistence import Kept
 from orchestrator.agents.runtime import Shell
+from orchestrator.config.edge_agent import EdgeAgentConfig
+
+REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S = 0.1, 0.0003
+"""The longest that a health report is held back for running failovers, and how that grows with the pools."""
 
 
-@dataclass(frozen=True, slots=True)
-class Hooks:
-    """What a failover needs from the edge's pool controller."""
-
-    observations: Callable[[], Mapping[str, GatewayWitness]]
-    spawn: Callable[[Coroutine[None, None, None], str], object]
-    depart: Callable[[Iterable[Order], float], None]
-    report: Callable[[list[str], set[str]], None]
-    """Reports the pools whose plans were executed, and those of them that the kernel refused."""
-
-
-class Failovers:
+class FailoverExecutor:
     """Moves the pools of dead gateways as their plans say. `running` holds the cohorts that are being moved."""
 
     def __init__(
-        self, shell: Shell, kept: Kept[EdgeState], steering: Steering, tunnels: Tunnels, moves: Moves, hooks: Hooks
-    ) -> None:
-        self._shell, self._kept, self._hooks = shell, kept, hooks
-        self._steering, self._tunnels, self._moves = steering, tunnels, moves
+        self, shell: Shell, kept: Kept[EdgeState], steering: Steering, tunnels: Tunnels, moves: Moves, watch: Watch,
+        reporter: Reporter, tasks: Tasks,
+    ) -> None:  # fmt: skip
+        self._shell, self._kept, self._steering, self._tunnels = shell, kept, steering, tunnels
+        self._moves, self._watch, self._reporter, self._tasks = moves, watch, reporter, tasks
         self._cohorts = Cohorts()
         self._prepared = -1
         """The version of the cohorts that the kernel's nexthop objects match."""
@@ -48,7 +50,12 @@ class Failovers:
         if due := self._due(observations).keys() - self.running:
             self.running |= due
             self.since_s = self._shell.clock.now()
-            self._hooks.spawn(self._execute(due), "failover")
+            self._tasks.start(self._execute(due), "failover")
+
+    def delays_report(self) -> bool:
+        """Whether the health report must wait for a running failover, lest the leader order the same moves."""
+        delay_s = max(REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S * len(self._kept.state.fence.pools))
+        return bool(self.running) and self._shell.clock.now() <= self.since_s + delay_s
 
     def _due(self, observations: Mapping[str, GatewayWitness]) -> dict[Key, str]:
         self._cohorts.follow(self._kept.state.fence.pools)
@@ -59,27 +66,33 @@ class Failovers:
         began_s = self._shell.clock.now()
         try:
             async with self._shell.turn:
-                seen = self._hooks.observations()
+                # Decide again, since the lock may have taken time, and redirect the traffic.
+                seen = self._watch.witnesses(self._tunnels.lanes)
                 due, switching_s = self._due(seen), self._shell.clock.now()
                 phases = await self._switch(due)
-                switched_s = switching_s + phases.get("peer_move", 0.0) / 1000
-                held = self._kept.state.fence.pools
-                plans = due_plans(held, seen)
+                # Record each pool's new owner.
+                before = self._kept.state.fence.pools
+                plans = due_plans(before, seen)
                 moved = self.advance(plans, seen)
-                now = self._kept.state.fence.pools
-                orders = [Order(pool, now[pool].command, held[pool].command) for pool in moved]
-                self._hooks.depart(orders, began_s)
+                after = self._kept.state.fence.pools
+                orders = [Order(pool, after[pool].command, before[pool].command) for pool in moved]
+                self._begin_moves(orders, began_s)
+                # Read the kernel back, and repeat the moves that are not in force.
                 left = await self._moves.confirm(orders, phases) if phases and orders else orders
+                switched_s = switching_s + phases.get("peer_move", 0.0) / 1000
                 self._moves.arrive({*moved} - {order.pool for order in left}, switched_s)
                 failed = await self._moves.carry_out(left)
                 self._moves.arrive(order.pool for order in left if order.pool not in failed)
                 if moved:
                     self._kept.soon(self._kept.state)
-            self._hooks.report(moved, failed)
+            self._reporter.report_failover(moved, failed)
             if failed or len(moved) < len(plans):
                 self._shell.wake.set()
         finally:
             self.running -= keys
+
+    def _begin_moves(self, orders: Iterable[Order], now: float) -> None:
+        self._moves.depart(orders, now, self._watch.probes(self._tunnels.lanes), self._watch.sessions.fell_s)
 
     async def _switch(self, due: Mapping[Key, str]) -> Mapping[str, float]:
         """Redirect the traffic of the `due` cohorts. Returns the durations of the phases, or nothing on an error."""
@@ -105,6 +118,16 @@ class Failovers:
         for pool, reason in refused.items():
             self._moves.at(pool).error = reason
         return [pool for pool in plans if pool not in refused]
+
+    async def recover(self, config: EdgeAgentConfig) -> None:
+        """Find in the kernel's routes the failovers that were executed, but not saved, before the agent restarted."""
+        routes = await self._shell.kernel.netlink.routes(config.tables.main, ROUTE_PROTOCOL)
+        state, routed = self._kept.state, {route.prefix: route.device for route in routes}
+        devices = {tunnel.name: device_name(config, tunnel) for tunnel in state.base.tunnels}
+        if recovered := self.advance(carried_out(state.fence.pools, routed, devices)):
+            self._kept.soon(self._kept.state)
+        for pool in recovered:
+            self._shell.log("plan found carried out", **told_of(pool, self._kept.state.fence.pools[pool]))
 
     async def prepare(self, commands_waiting: Callable[[], bool]) -> None:
         """Give each large cohort its nexthop object and its cover, after a change. Yields to failovers and commands."""

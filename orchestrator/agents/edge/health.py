@@ -114,7 +114,7 @@ class Watch:
     def __init__(
         self, config: EdgeAgentConfig, clock: Clock, sessions: Sessions, on_change: Callable[[], None]
     ) -> None:
-        self._config, self._clock, self._sessions, self._on_change = config, clock, sessions, on_change
+        self._config, self._clock, self.sessions, self._on_change = config, clock, sessions, on_change
         self._probers: dict[str, dict[_ProbeSpec, Prober]] = {}
         """Each gateway's probers, IPv4 first."""
         self._tcp_probes = Newcomers(config, clock, on_change)
@@ -135,7 +135,7 @@ class Watch:
             probers = list(self._probers[name].values())
             for prober, other in zip(probers, reversed(probers), strict=True):
                 prober.twin = other if other is not prober else None
-                prober.session_fell_s = partial(self._sessions.fell_s, name)
+                prober.session_fell_s = partial(self.sessions.fell_s, name)
         for obsolete in before.values():
             for prober in obsolete.values():
                 prober.close()
@@ -183,7 +183,7 @@ class Watch:
     def witnesses(self, gateways: Iterable[str]) -> dict[str, GatewayWitness]:
         """Return the BGP session state and probe results of each of `gateways`, all sampled at the same time."""
         states = {gateway: self._states(gateway) for gateway in self._probers}
-        sessions = {gateway: self._sessions.word(gateway, self.passes) for gateway in gateways}
+        sessions = {gateway: self.sessions.word(gateway, self.passes) for gateway in gateways}
         self._recheck.cancel()
         if all(len(found) == 1 for found in states.values()):
             return self._for_family("", sessions, states)

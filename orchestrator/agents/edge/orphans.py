@@ -1,16 +1,65 @@
-"""Finds an edge's orphaned pools: those deleted while the edge was outside their group.
+"""Removes deleted pools from an edge, including orphans: those deleted while the edge was outside their group.
 
 An edge that is removed from a group keeps its routes (docs/decisions/0022). On joining a group it receives a command
 for every existing pool, but no delete command for a pool that no longer exists.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
+from functools import partial
 
+from fsm import fence
 from fsm.ports import Clock
 from fsm.records import EdgePool
-from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.edge.commands import Orders
+from orchestrator.agents.edge.moves import Moves
+from orchestrator.agents.edge.state import EdgeState, commands
 from orchestrator.agents.groups import TOLD_WITHIN_S
+from orchestrator.agents.persistence import Kept
+from orchestrator.agents.runtime import Shell
+
+
+class PoolRemover:
+    """Drops a pool's state and report once its delete command is applied and its key is gone from etcd."""
+
+    def __init__(self, shell: Shell, kept: Kept[EdgeState], orders: Orders, moves: Moves) -> None:
+        self._shell, self._kept, self._orders, self._moves = shell, kept, orders, moves
+        self._orphans = Strays(shell.clock)
+        self._deleted: list[str] = []
+
+    def on_key_deleted(self, pool: str) -> None:
+        """Note a deleted key. It removes a pool only after an explicit delete command."""
+        if (accepted := self._kept.state.fence.pools.get(pool)) is None or accepted.command.deleted:
+            self._deleted.append(pool)
+
+    def on_batch_end(self) -> None:
+        """Remove the pools whose keys were deleted in this batch of updates."""
+        deleted, self._deleted = self._deleted, []
+        self._remove(deleted)
+
+    def remove_missed(self) -> None:
+        """Clean up pools that were deleted while this agent was down or this edge was outside their group."""
+        shell, kept = self._shell, self._kept
+        if shell.link is None or not shell.link.mirror.ready.is_set():
+            return
+        mirror, key = shell.link.mirror, partial(shell.keys.desired, "edge", shell.name, "pool")
+        deleted = (pool for pool, command in commands(kept.state).items() if command.deleted)
+        self._remove([p for p in deleted if p not in self._orders.waiting and mirror.get(key(p)) is None])
+        state, orders = self._orphans.look(kept.state, lambda pool: mirror.get(key(pool)) is not None)
+        if state is not kept.state:
+            kept.soon(state)
+        for pool, order in orders.items():
+            shell.log("removing a pool deleted while this edge was outside its group", pool=pool)
+            self._orders.add(pool, *order)
+
+    def _remove(self, pools: Collection[str]) -> None:
+        """The last epoch of each prefix is kept, so that outdated commands are still rejected."""
+        if pools:
+            self._kept.soon(replace(self._kept.state, fence=fence.forget(self._kept.state.fence, *pools)))
+        for pool in pools:
+            self._orders.waiting.pop(pool, None)
+            self._moves.forget(pool)
+            self._shell.tell(None, "pool", pool)
 
 
 class Strays:

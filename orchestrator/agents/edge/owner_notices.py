@@ -25,7 +25,7 @@ class OwnerNotices(Duty):
 
     async def run(self) -> None:
         """Tell the gateways which pools are routed to them, after each pool change and every INTERVAL_S."""
-        changed = self._steering.pools_changed
+        changed = self._steering.reporter.pools_changed
         while True:
             changed.clear()
             self._send()

@@ -124,7 +124,7 @@ class PortMappings(Duty):
             )
         )
         await self._shell.reconciler.ensure_rules()
-        self._steering.mapped = self._digests
+        self._steering.reporter.mapped = self._digests
 
     async def _read_host(self, protocols: set[str]) -> _Host:
         links = self._lookup.read_links()

@@ -6,12 +6,13 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from birdctl.commands import Network, network
-from birdctl.render import Bfd, BgpSession, EdgeConfig
+from birdctl.render import Bfd, BgpSession, EdgeConfig, edge_text
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import Address, KernelState, Link, Route
 from dataplane.nft.rules import EdgeRules
 from fsm.fence import Accepted, FenceState
 from fsm.records import AgentBase, EdgePool, Tunnel
+from orchestrator.agents.controller import BirdPart
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
 SIGNALLED_UP_TO = 100
@@ -122,6 +123,33 @@ def steering_route(config: EdgeAgentConfig, prefix: str, tunnel: Tunnel, mtu: in
 @lru_cache(maxsize=65536)  # any command makes the agent compute the routes of all pools again
 def _route(prefix: str, table: int, device: str, mtu: int) -> Route:
     return Route(prefix, table, device, mtu_lock=mtu)
+
+
+class DesiredStateCache:
+    """Builds the desired kernel and BIRD state, and returns the same objects while their inputs are unchanged."""
+
+    def __init__(self, config: EdgeAgentConfig) -> None:
+        self._config = config
+        self._kernel: tuple[AgentBase, FenceState, frozenset[str], KernelState] | None = None
+        self._bird: tuple[AgentBase, tuple[BirdPart, ...]] | None = None
+
+    def kernel(self, state: EdgeState, gateways: frozenset[str]) -> KernelState:
+        """Return the kernel state for the tunnels to `gateways`, which are those that exist."""
+        known = self._kernel
+        if known is None or known[0] is not state.base or known[1] is not state.fence or known[2] != gateways:
+            base = replace(state.base, tunnels=tuple(each for each in state.base.tunnels if each.name in gateways))
+            wanted = kernel_state(self._config, replace(state, base=base), commands(state))
+            wanted = replace(wanted, nft=nft_rules(self._config, state.base))
+            known = self._kernel = state.base, state.fence, gateways, wanted
+        return known[3]
+
+    def bird(self, base: AgentBase) -> tuple[BirdPart, ...]:
+        """Return BIRD's configuration; empty without a tunnel."""
+        if self._bird is None or self._bird[0] is not base:
+            wanted = bird_config(self._config, base)
+            peers = tuple(session.name for session in wanted.sessions) if wanted else ()
+            self._bird = base, (BirdPart("pools", edge_text(wanted), peers),) if wanted else ()
+        return self._bird[1]
 
 
 def kernel_state(config: EdgeAgentConfig, state: EdgeState, pools: Mapping[str, EdgePool]) -> KernelState:

@@ -1,0 +1,25 @@
+"""Runs the edge's short-lived tasks, such as failovers, until the agent stops."""
+
+import asyncio
+from collections.abc import Coroutine
+
+from orchestrator.agents.runtime import Shell
+
+
+class Tasks:
+    """Starts tasks in `group`, which is None until the controller runs."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+        self.group: asyncio.TaskGroup | None = None
+
+    def start(self, work: Coroutine[None, None, None], name: str) -> None:
+        """Start a task. If it fails, that is reported as a problem and a reconcile pass follows."""
+        assert self.group is not None, "commands and plans are applied only while the controller runs"
+        self.group.create_task(self._contained(work), name=name)
+
+    async def _contained(self, work: Coroutine[None, None, None]) -> None:
+        with self._shell.problems.contained("moves"):
+            await work
+            return
+        self._shell.wake.set()
