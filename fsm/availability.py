@@ -1,6 +1,6 @@
 """Detects service and forwarding faults that cut off a pool's clients although a gateway owns the pool.
 
-The leader and `bgplb status` share this code.
+The leader and `bgplb status` share this code. `fsm.served` decides from the conditions whether the pool is served.
 """
 
 from collections.abc import Collection, Mapping
@@ -8,19 +8,13 @@ from dataclasses import replace
 from ipaddress import ip_network
 
 from fsm.local_traffic import endpoint_conditions
-from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolRecord, PoolSpec
+from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolSpec
 from fsm.records.forwarding import digest
 from fsm.service import with_service
 from fsm.shared_ports import claim_faults, refusal_conditions
 from fsm.split import with_partial_paths
-from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, UNSERVED_CONDITIONS
+from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED
 from fsm.witness import GatewayView
-
-
-def outage(record: PoolRecord | None) -> str:
-    """Return why a pool carries no traffic although it is still assigned to a gateway, or "" if no cause is known."""
-    conditions = record.conditions if record is not None else ()
-    return next((c.message or c.type for c in conditions if c.type in (*UNSERVED_CONDITIONS, "OwnerUnfit")), "")
 
 
 def for_pool(

@@ -1,4 +1,4 @@
-"""Builds, parses and validates SRv6 segment identifiers (SIDs) and inner addresses.
+"""Builds and validates SRv6 segment identifiers (SIDs) and inner addresses.
 
 A locator is an IPv6 prefix that the fabric routes to a node or an egress gateway. A SID is a locator followed by a
 function. An inner address is the source address of a tenant's packets between compute node and gateway.
@@ -6,7 +6,7 @@ function. An inner address is the source address of a tenant's packets between c
 
 from collections.abc import Sequence
 from functools import lru_cache
-from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_network
 
 SHORTEST, LONGEST = 32, 112
 """The allowed prefix lengths of a locator. The function takes the next 16 bits."""
@@ -39,16 +39,6 @@ def sid(within: str, function: int) -> str:
     return str(net.network_address + (function << (LONGEST - net.prefixlen)))
 
 
-def function_of(within: str, segment: str) -> int:
-    """Extract the function from a SID; the inverse of `sid`. Raises ValueError if the SID is not of this locator."""
-    net, address = locator(within), IPv6Address(segment)
-    shift = LONGEST - net.prefixlen
-    function = (int(address) - int(net.network_address)) >> shift if address in net else 0
-    if "%" in segment or function not in FUNCTIONS or sid(within, function) != str(address):
-        raise ValueError(f"{segment} is not a segment of {within}")
-    return function
-
-
 def room(block: str) -> int:
     """Return how many tenant source addresses a CIDR block provides: all but the first and last, and at most 2**20."""
     return min(_network(block).num_addresses - 2, 1 << 20)
@@ -70,15 +60,6 @@ def inner_addresses(blocks: Sequence[str], number: int) -> tuple[str, ...]:
 def fits(blocks: Sequence[str], number: int) -> bool:
     """Return whether every CIDR block in `blocks` has a usable inner (tenant source) address at index `number`."""
     return all(0 <= number < room(block) for block in blocks)
-
-
-def number_of(block: str, address: str) -> int:
-    """Return the index of a tenant source address in a CIDR block. Raises ValueError if it is not of this block."""
-    net, found = _network(block), ip_address(address)
-    number = int(found) - int(net.network_address) - 1
-    if found.version != net.version or not 0 <= number < room(block):
-        raise ValueError(f"{address} is not an inner address of {block}")
-    return number
 
 
 def _network(text: str) -> IPv4Network | IPv6Network:

@@ -1,13 +1,14 @@
 """Runs the state machine of an egress policy, which routes a tenant network's outbound traffic through a pool.
 
 It derives events from a `PolicyView` and records the transitions. A failover affects all policies of a pool alike, so
-it is recorded only in the pool's record and history, and rewrites no policy.
+it is recorded only in the pool's record and history, and rewrites no policy; see `fsm.policy.failover`.
 """
 
 from dataclasses import replace
 
 from fsm.listing import few
-from fsm.policy.table import CONFIRMED, POLICY, ROUTED, E, PolicyDraft, S, Trigger, failover_state
+from fsm.policy.failover import state_after
+from fsm.policy.table import CONFIRMED, POLICY, ROUTED, E, PolicyDraft, S, Trigger, latest_event
 from fsm.policy.view import InnerAddresses, PolicyView, belongs_to, display_name, route_id
 from fsm.records import EgressPolicySpec, PolicyTransition, RetiredRoute
 from fsm.served import availability_of
@@ -21,12 +22,12 @@ def handle(policy: EgressPolicySpec, trigger: Trigger | None, view: PolicyView, 
     """Apply one event to the egress policy and return the result; the same object if the event is None or ignored."""
     if trigger is None:
         return policy
-    before = failover_state(view.pools.get(policy.pool)) if policy.state in CONFIRMED else policy.state
+    left = view.pools.get(policy.pool)
+    before = state_after(policy.state, latest_event(left))
     draft = PolicyDraft(before, policy, trigger, view)
     if not POLICY.fire(draft, trigger.event):
         return policy
     after, pool = draft.policy, view.pools.get(draft.policy.pool)
-    left = view.pools.get(policy.pool)
     entry = PolicyTransition(
         seq=policy.history[-1].seq + 1 if policy.history else 1,
         from_state=str(before),
@@ -76,7 +77,7 @@ def current(policy: EgressPolicySpec, view: PolicyView) -> tuple[str, str]:
     if policy.state not in CONFIRMED:
         return policy.state, _explanation(policy, view)
     pool = view.pools.get(policy.pool)
-    state = str(failover_state(pool))
+    state = state_after(policy.state, latest_event(pool))
     if pool is None or state == S.STRANDED:
         return state, availability_of(pool).message
     return state, f"moving to {pool.target}" if pool.target else f"served by {pool.owner}"

@@ -14,7 +14,7 @@ from enum import StrEnum
 from fsm.placement import rank
 from fsm.policy.view import PolicyView
 from fsm.records import EgressPolicySpec, PoolRecord, RetiredRoute, TenantPlace
-from fsm.served import UNSERVED, availability_of
+from fsm.served import availability_of
 from fsm.table import Ignore, Row, State, Table
 from fsm.types import PoolState
 
@@ -103,20 +103,25 @@ LIVE = (S.PENDING, *ASSIGNED, S.ORPHANED)
 SERVED = (S.ACTIVE_HEALTHY, S.DRAINING, S.PEER_UPDATED, S.STANDBY_ADVERTISING)
 """States in which the tenant's packets reach the internet."""
 
+_WHILE_UNSERVED: Mapping[str, PolicyEvent] = {
+    PoolState.FAILURE_DETECTED: E.OWNER_UNFIT,
+    PoolState.WITHDRAWN: E.OLD_PATH_REMOVED,
+}
+_WHILE_SERVED: Mapping[str, PolicyEvent] = {
+    PoolState.PEER_UPDATED: E.NEW_PATH_INSTALLED,
+    PoolState.STANDBY_ADVERTISING: E.TARGET_PREPARED,
+    PoolState.DRAINING: E.MOVE_WANTED,
+}
 
-def following(pool_state: str | None) -> str:
-    """Map a pool's state to the egress policy state of the same name.
 
-    Returns Stranded (no gateway carries the traffic) for None, or for a state that policies do not inherit.
-    """
-    return pool_state if pool_state is not None and pool_state in CONFIRMED else S.STRANDED
+def event_for(pool_state: str, served: bool) -> PolicyEvent:
+    """Return the event that a pool's policies receive when it reaches `pool_state`, or an outage begins or ends."""
+    return _WHILE_SERVED.get(pool_state, E.OWNER_SERVING) if served else _WHILE_UNSERVED.get(pool_state, E.NO_OWNER)
 
 
-def failover_state(pool: PoolRecord | None) -> str:
-    """Return the state that installed egress policies inherit from `pool`."""
-    if pool is None or not (pool.state in UNSERVED or availability_of(pool).served):
-        return S.STRANDED
-    return S.ACTIVE_HEALTHY if pool.state in (PoolState.HELD, PoolState.IDLE) else following(pool.state)
+def latest_event(pool: PoolRecord | None) -> PolicyEvent:
+    """Return the last event that the policies of `pool` have received from it."""
+    return event_for(pool.state, availability_of(pool).served) if pool is not None else E.NO_OWNER
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +213,7 @@ def has_nodes(draft: PolicyDraft) -> bool:
 
 def _pool_is(state: str) -> Callable[[PolicyDraft], bool]:
     def guard(draft: PolicyDraft) -> bool:
-        return failover_state(draft.view.pools.get(draft.policy.pool)) == state
+        return latest_event(draft.view.pools.get(draft.policy.pool)) == FAILOVER_EVENTS[state]
 
     guard.__name__ = f"pool_is_{state}"
     return guard

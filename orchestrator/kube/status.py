@@ -21,7 +21,6 @@ from orchestrator.kube.resources import Json
 from orchestrator.store.cache import Knowledge
 
 S = PoolState
-SERVED = frozenset({S.ACTIVE_HEALTHY, S.IDLE, S.DRAINING, S.PEER_UPDATED, S.STANDBY_ADVERTISING, S.HELD})
 AT_REST = frozenset({S.ACTIVE_HEALTHY, S.IDLE, S.HELD, S.STRANDED})
 NOT_ANNOUNCED = "AdvertisementPending"
 MOST_FREE = 2**53

@@ -1,6 +1,6 @@
-"""Segments and inner addresses: what is built is taken apart again, and nonsense is refused with a reason."""
+"""Segments and inner addresses: how they are built, and that invalid input is refused with a reason."""
 
-from ipaddress import IPv6Network, ip_network
+from ipaddress import IPv6Network, ip_address, ip_network
 
 import pytest
 from hypothesis import given
@@ -17,8 +17,9 @@ def locators(draw: st.DrawFn) -> str:
 
 
 @given(locators(), st.integers(1, 0xFFFF))
-def test_a_segment_tells_its_function(locator: str, function: int) -> None:
-    assert segments.function_of(locator, segments.sid(locator, function)) == function
+def test_a_sid_is_its_locator_followed_by_the_function(locator: str, function: int) -> None:
+    offset = int(ip_address(segments.sid(locator, function))) - int(ip_network(locator)[0])
+    assert divmod(offset, ip_network(locator).num_addresses >> 16) == (function, 0)
 
 
 @given(locators(), st.integers(1, 0xFFFF), st.integers(1, 0xFFFF))
@@ -28,10 +29,10 @@ def test_two_functions_have_two_segments(locator: str, one: int, other: int) -> 
 
 @pytest.mark.parametrize("block", ["100.64.0.0/18", "10.1.0.0/30", "fd64:0:0:1::/64"])
 @given(data=st.data())
-def test_an_inner_address_tells_its_number(block: str, data: st.DataObject) -> None:
+def test_inner_addresses_count_from_the_second_address_of_the_block(block: str, data: st.DataObject) -> None:
     number = data.draw(st.integers(0, segments.room(block) - 1))
     address = segments.inner_address(block, number)
-    assert segments.number_of(block, address) == number
+    assert address == str(ip_network(block)[number + 1])
     assert address not in (str(ip_network(block)[0]), str(ip_network(block)[-1]))
 
 
@@ -59,10 +60,6 @@ def test_a_function_out_of_range_is_refused(function: int) -> None:
         segments.sid("2001:db8::/32", function)
 
 
-def test_a_segment_of_another_locator_is_refused() -> None:
-    with pytest.raises(ValueError, match="not a segment of"):
-        segments.function_of("2001:db8:1::/48", segments.sid("2001:db8:2::/48", 7))
-    with pytest.raises(ValueError, match="not an inner address of"):
-        segments.number_of("100.64.0.0/18", "100.64.64.1")
+def test_an_inner_address_beyond_the_block_is_refused() -> None:
     with pytest.raises(ValueError, match="no inner address number"):
         segments.inner_address("10.0.0.0/30", 2)

@@ -5,13 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.policy.table import FAILOVER_EVENTS, POLICY, failover_state, following
-from fsm.pool import POOL
 from fsm.records import (
-    Condition,
     EgressPolicySpec,
     NodeReport,
-    PoolRecord,
     Precondition,
 )
 from orchestrator.status.egress import policy_states
@@ -89,18 +85,6 @@ async def test_a_pool_held_on_a_dead_gateway_strands_its_policies(own_transition
     assert (await site.request("release", "out-1")).accepted
     await site.round(site.replica, ticks=8)
     assert site.transitions()[-2:] == ["StandbyAdvertising", "ActiveHealthy"]
-
-
-@pytest.mark.parametrize(
-    ("condition", "state"), [("EdgeDown", "Stranded"), ("PathBlocked", "Stranded"), ("NoStandby", "ActiveHealthy")]
-)
-def test_only_an_outage_of_an_active_pool_strands_its_policies(condition, state):
-    assert failover_state(PoolRecord("out-1", "ActiveHealthy", "gw-a", conditions=(Condition(condition, ""),))) == state
-
-
-def test_every_step_of_a_pool_is_a_step_of_its_policies():
-    steps = {(following(a), following(b)) for _, a, b in POOL.steps if "Held" not in (a, b)}
-    assert {(FAILOVER_EVENTS[b], a, b) for a, b in steps if a != b} <= POLICY.steps
 
 
 @pytest.mark.parametrize("left", [(TWO,), (replace(ONE, pool="", locator=""), TWO)], ids=["deleted", "no egress"])

@@ -1,0 +1,139 @@
+"""An egress policy's state, history and Kubernetes status come from firing the rows of its table."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.policy import failover
+from fsm.policy.table import CONFIRMED, FAILOVER_EVENTS, IGNORES, POLICY, ROWS, STATES, E, S, event_for
+from fsm.pool import POOL
+from fsm.served import availability
+from fsm.table import Table
+from orchestrator.kube import egress_status
+from orchestrator.kube.resources import Metadata, Object
+from orchestrator.status import view
+from orchestrator.status.egress_history import merged
+from tests.leader.model import KEYS
+from tests.leader.policy_site import KEY, ONE, TWO, WEB, active
+
+
+@pytest.fixture(autouse=True)
+def fresh_cache():
+    failover.follow.cache_clear()
+    yield
+    failover.follow.cache_clear()
+
+
+def dump(site):
+    return view.dump(site.server.items, KEYS, revision=0, age_ms=0, history=200)
+
+
+def states(site):
+    """The policy's state in `fsm dump` and in Kubernetes."""
+    site.replica.sync()
+    (write,) = egress_status.for_policy(Object(Metadata("web", "team")), site.replica.known, True, {}, "now")
+    return dump(site)["policies"][0]["state"], write.body["status"]["state"]
+
+
+async def drain_and_lose_both_gateways(site):
+    assert (await site.request("drain", ONE.pool)).accepted
+    for _ in site.gateways:
+        await site.round(site.replica, ticks=8)
+        site.power_cut(site.machine(ONE.pool).owner)
+    await site.round(site.replica, ticks=8)
+
+
+def redirect_to_orphaned(monkeypatch, event):
+    rows = [replace(row, dest=S.ORPHANED) if row.event == event else row for row in ROWS]
+    monkeypatch.setattr(failover, "POLICY", Table(POLICY.name, POLICY.initial, STATES, tuple(E), rows, IGNORES))
+    failover.follow.cache_clear()
+
+
+async def test_the_product_fires_every_event_of_the_table(monkeypatch):
+    fired, fire = set(), POLICY.fire
+
+    def recording(draft, event):
+        if accepted := fire(draft, event):
+            fired.add(event)
+        return accepted
+
+    monkeypatch.setattr(POLICY, "fire", recording)
+    site = await active(WEB)
+    await drain_and_lose_both_gateways(site)
+    site.transitions()
+    await site.report(WEB, error="VRF vrf1 is down")
+    await site.report(WEB, route="")
+    site.put(KEY, replace(site.replica.known.egress_policies()[WEB.name], state="Pending"))  # as a release stored it
+    await site.apply((TWO,), WEB)
+    assert (await site.request("egress-reassign", WEB.name, "two")).accepted
+    await site.report(WEB)
+    site.expire("node", "node-1")
+    await site.round(site.replica)
+    await site.apply((TWO,))
+    await site.apply((TWO,), replace(WEB, vpc="other"))
+    assert (await site.request("egress-forget", "node-1")).accepted
+    assert set(E) - fired == set()
+
+
+@pytest.mark.parametrize("state", CONFIRMED)
+async def test_a_changed_failover_row_changes_the_state_in_status_and_kubernetes(state, monkeypatch):
+    site = await active(WEB)
+    stored = S.STRANDED if state == S.ACTIVE_HEALTHY else S.ACTIVE_HEALTHY
+    site.put(KEY, replace(site.replica.known.egress_policies()[WEB.name], state=stored))
+    site.put(KEYS.machine("pool", ONE.pool), replace(site.machine(ONE.pool), state=state))
+    assert states(site) == (state, state)
+    redirect_to_orphaned(monkeypatch, FAILOVER_EVENTS[state])
+    assert states(site) == (S.ORPHANED, S.ORPHANED)
+
+
+@pytest.mark.parametrize(("state", "event"), FAILOVER_EVENTS.items())
+async def test_a_changed_failover_row_changes_the_history(state, event, monkeypatch):
+    site = await active(WEB)
+    await drain_and_lose_both_gateways(site)
+    found = dump(site)
+
+    def destinations():
+        return {each["to"] for each in merged(found["policies"][0], found["machines"]) if each["event"] == event}
+
+    assert destinations() == {state}
+    redirect_to_orphaned(monkeypatch, event)
+    assert destinations() == {S.ORPHANED}
+
+
+@pytest.mark.parametrize("stored", CONFIRMED)
+def test_a_policy_catches_up_with_its_pool_from_any_stored_state(stored):
+    for state, event in FAILOVER_EVENTS.items():
+        assert failover.state_after(stored, event) == state
+        assert set(failover.follow(stored, event)) <= POLICY.steps
+
+
+def test_each_step_of_a_pool_is_at_most_one_step_of_its_policies():
+    def event(pool_state):
+        return event_for(pool_state, availability(pool_state, "gw-a", {}).served)
+
+    for _, source, destination in POOL.steps:
+        state = failover.state_after(S.ACTIVE_HEALTHY, event(source))
+        assert len(failover.follow(state, event(destination))) <= 1, (source, destination)
+
+
+def test_failover_rows_have_no_guards_or_actions():
+    """Their results are shared by all policies, and never stored."""
+    rows = [row for row in ROWS if row.event in FAILOVER_EVENTS.values()]
+    assert {(row.guard, row.acts) for row in rows} == {(None, ())}
+
+
+async def test_steps_that_the_pools_history_has_lost_are_shown_without_a_time():
+    site = await active(WEB)
+    site.power_cut(site.machine(ONE.pool).owner)
+    await site.round(site.replica, ticks=4)
+    found = dump(site)
+    for pool in found["machines"]:
+        last = max(step["seq"] for step in pool["history"] if step["to"] == "PeerUpdated")
+        pool["history"] = [step for step in pool["history"] if step["seq"] >= last]
+    assert [(each["to"], bool(each["at"])) for each in merged(found["policies"][0], found["machines"])[-5:]] == [
+        ("FailureDetected", False),
+        ("Withdrawn", False),
+        ("PeerUpdated", True),
+        ("StandbyAdvertising", True),
+        ("ActiveHealthy", True),
+    ]
