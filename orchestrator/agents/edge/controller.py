@@ -81,8 +81,8 @@ class PoolSteering(Duty):
             kept=self.kept, moves=self.moves, turn=shell.turn, clock=clock, depart=self._begin_moves, log=shell.log
         )
         self.reporter = Reporter(
-            shell=shell, kept=self.kept, tunnels=self.tunnels, moves=self.moves, watch=self.watch, events=self.events,
-            bird=route_reader or monitor, tasks=self._tasks, busy=lambda: bool(self.failovers.running),
+            shell, self.kept, self.tunnels, self.moves, self.watch, self.events, route_reader or monitor, self._tasks,
+            busy=lambda: bool(self.failovers.running),
         )  # fmt: skip
         self.failovers: FailoverExecutor = FailoverExecutor(
             shell, self.kept, self._steering, self.tunnels, self.moves, self.watch, self.reporter, self._tasks

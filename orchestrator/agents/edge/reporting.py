@@ -30,7 +30,7 @@ LOG_PAUSE_S = 0.05
 """Between steps of log lines, which can wait for the reports."""
 
 
-@dataclass(kw_only=True)
+@dataclass
 class Reporter:
     """Builds and publishes the reports. `busy` returns whether a failover is running."""
 
