@@ -16,7 +16,7 @@ from bgplb_lab.credentials import VALID_DAYS
 from bgplb_lab.topology import LAN, MANAGEMENT, Machine, Port, ProxyMode, Role, Service, Topology
 from cryptography import x509
 
-from orchestrator.store.certificates import Authority
+from orchestrator.pki.authority import Authority
 
 FOLDER = "/etc/kubernetes"
 API = f"https://{addresses.CONTROL_PLANE}:6443"

@@ -12,7 +12,7 @@ from pathlib import Path
 from bgplb_lab.topology import Auth, Machine, Role, Topology
 from cryptography import x509
 
-from orchestrator.store.certificates import Authority
+from orchestrator.pki.authority import Authority
 
 ROOT = "root"
 """etcd's superuser; the name is fixed."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from orchestrator.cli.environment import CliError, Environment, Exit, silence_grpc
 from orchestrator.cli.etcd_prepare import is_prepared
-from orchestrator.cli.pki import OTHERS_DAYS
+from orchestrator.pki.authority import OTHERS_DAYS
 
 if TYPE_CHECKING:
     from orchestrator.config.sections import Etcd
@@ -30,8 +30,9 @@ def issue_certificates(description: Path, pki: Path, wanted: Mapping[str, tuple[
     connected: first all members get certificates with one shared common name, then they require that name of peers.
     Raises ConfigError, OSError and ValueError.
     """
+    from orchestrator.pki.authority import CA
+    from orchestrator.pki.folder import Folder
     from orchestrator.site.etcd.state import check_members, members_of, next_state, read_state, write_state
-    from orchestrator.store.certificates import CA, Folder
 
     folder, now = Folder(pki), datetime.now(UTC)
     check_members(description, pki, wanted, folder.issued())
@@ -57,8 +58,8 @@ def issue_certificates(description: Path, pki: Path, wanted: Mapping[str, tuple[
 def _without_member_certificate(pki: Path, members: Mapping[str, tuple[str, ...]]) -> list[str]:
     """Return the hosts whose etcd is down, or whose certificate lacks the common name that etcd members share."""
     silence_grpc()
+    from orchestrator.pki.keys import is_member
     from orchestrator.site.etcd.settings import member_name, url
-    from orchestrator.store.certificates import is_member
     from orchestrator.store.etcd_ports import presented_certificate, tls_context
 
     context = tls_context(pki / "ca.pem", pki / "root.pem", pki / "root.key")

@@ -113,7 +113,7 @@ async def _check_with_server(
     """
     from fsm.overlap import aggregate
     from orchestrator.cli.token import ca_pin
-    from orchestrator.kube.identity import new_key
+    from orchestrator.pki.keys import new_key
     from orchestrator.site.description import Decider
     from orchestrator.site.etcd.settings import CLIENT_PORT
     from orchestrator.site.join.client import connect

@@ -1,7 +1,5 @@
 """`bgplb pki`: certificates for mutual TLS between etcd and its clients."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -9,13 +7,16 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import CliError, Exit, environment
+from orchestrator.cli.environment import CliError, Exit
 from orchestrator.cli.etcd import Names, names_option, principals
 from orchestrator.cli.output import Format, structured, table
+from orchestrator.pki.authority import AUTHORITY_DAYS, CA, OTHERS_DAYS
+from orchestrator.pki.folder import Folder
+from orchestrator.site.errors import folder_errors
 from orchestrator.status.units import count
+from orchestrator.store.auth import ROOT
 
 SOON_DAYS, PREFIX = 30, "/bgplb/"
-AUTHORITY_DAYS, OTHERS_DAYS = 3650, 825
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -29,31 +30,6 @@ FolderOption = Annotated[
 DaysOption = Annotated[int, typer.Option("--days", min=1, max=36500, help="How long the new certificates are valid.")]
 
 
-@contextmanager
-def telling(folder: Path) -> Iterator[None]:
-    """Convert file errors in a certificate folder to CliError."""
-    try:
-        yield
-    except FileExistsError as error:
-        if error.errno is not None:  # raised by the OS, not by `Folder`
-            raise CliError(Exit.BAD_INPUT, f"{folder}: exists and is not a folder") from error
-        text = f"{error}: a new CA would invalidate all its certificates; use 'bgplb pki renew' instead"
-        raise CliError(Exit.REFUSED, text) from error
-    except FileNotFoundError as error:
-        raise CliError(Exit.NOT_FOUND, _missing(folder, Path(error.filename or folder))) from error
-    except (OSError, ValueError) as error:
-        raise CliError(Exit.BAD_INPUT, f"{folder}: {error}") from error
-
-
-def _missing(folder: Path, file: Path) -> str:
-    """Return the error message for a missing PKI file, with the fix."""
-    if file.name == "ca.key":
-        return f"{file} is missing and is needed to sign certificates: restore it and try again"
-    if file.name != "ca.pem" and file.suffix in (".pem", ".key"):
-        return f"{file} is missing: restore it, or remove {file.with_suffix('.pem')} too to get a new pair"
-    return f"{folder} has no CA ({file.name}); 'bgplb pki init' creates one"
-
-
 @app.command()
 def init(folder: FolderOption = Path("pki"), days: DaysOption = AUTHORITY_DAYS) -> None:
     """Create a certificate authority. Copy `ca.pem` to every host; keep `ca.key` secret.
@@ -62,9 +38,7 @@ def init(folder: FolderOption = Path("pki"), days: DaysOption = AUTHORITY_DAYS) 
     Example:
       bgplb pki init
     """
-    from orchestrator.store.certificates import Folder
-
-    with telling(folder):
+    with folder_errors(folder):
         Folder(folder).begin(datetime.now(UTC), days)
     print(f"copy {folder}/ca.pem to every host; keep {folder}/ca.key here and back it up securely")
 
@@ -90,13 +64,10 @@ def issue(
     Example:
       bgplb pki issue --member etcd-1=10.99.0.11 --orchestrator orch-1 --edge edge-1 --node gw-a --operator alice
     """
-    from orchestrator.store.auth import ROOT
-    from orchestrator.store.certificates import Folder
-
     named = Names(orchestrators or (), edges or (), nodes or (), operators or ())
     wanted: dict[str, tuple[str, ...]] = dict([_member(text) for text in members or ()])
     wanted |= dict.fromkeys((ROOT, *(each.user for each in principals(PREFIX, named))), ())
-    with telling(folder):
+    with folder_errors(folder):
         for name in Folder(folder).complete(wanted, datetime.now(UTC), days):
             print(f"{folder}/{name}.pem and .key")
 
@@ -128,10 +99,8 @@ def renew(
     Example:
       bgplb pki renew --within 90
     """
-    from orchestrator.store.certificates import CA, Folder
-
     until = datetime.now(UTC) + timedelta(days=within)
-    with telling(folder):
+    with folder_errors(folder):
         pki = Folder(folder)
         authority = pki.authority(datetime.now(UTC), days)
         outdated = pki.outdated_members() if members else []
@@ -157,11 +126,8 @@ def status(
     Example:
       bgplb pki status || bgplb pki renew
     """
-    from orchestrator.store.certificates import Folder
-
-    environment(ctx)
     now = datetime.now(UTC)
-    with telling(folder):
+    with folder_errors(folder):
         found = [
             {"name": each.name, "ends": f"{each.ends:%Y-%m-%d}", "days": (each.ends - now).days}
             for each in Folder(folder).issued()

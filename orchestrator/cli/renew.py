@@ -7,7 +7,8 @@ import typer
 
 from orchestrator.cli.environment import CliError, Environment, Exit, environment
 from orchestrator.cli.host_setup import as_root, exclusive, today
-from orchestrator.cli.pki import OTHERS_DAYS, telling
+from orchestrator.pki.authority import OTHERS_DAYS
+from orchestrator.site.errors import folder_errors
 
 if TYPE_CHECKING:
     from orchestrator.site.host_bundle import File
@@ -26,10 +27,10 @@ def renew(
     """
     env = environment(ctx)
     with as_root(env):
+        from orchestrator.pki.keys import end_of
         from orchestrator.site.install import replace_files
         from orchestrator.site.join.membership import FILE
         from orchestrator.site.server import SITE_FILE
-        from orchestrator.store.certificates import end_of
 
         if not (is_gateway := (env.etc / FILE).exists()) and not (env.etc / SITE_FILE).exists():
             text = "this host was not set up by 'bgplb init' or 'bgplb join'; use 'bgplb pki renew' where its CA is"
@@ -45,7 +46,7 @@ def renew(
 
 def _from_server(env: Environment, force: bool) -> "dict[str, File]":
     from orchestrator.daemon import state_file
-    from orchestrator.kube.identity import is_due
+    from orchestrator.pki.keys import is_due
     from orchestrator.site.host_bundle import File
     from orchestrator.site.join.membership import Membership
 
@@ -59,13 +60,13 @@ def _from_server(env: Environment, force: bool) -> "dict[str, File]":
 
 
 def _from_own_ca(env: Environment, force: bool) -> "dict[str, File]":
-    from orchestrator.site.renewal import outdated_copies, renew_folder
+    from orchestrator.pki.folder import Folder, renew_folder
+    from orchestrator.site.renewal import outdated_copies
     from orchestrator.site.server import SITE_FILE
     from orchestrator.store.auth import ROOT
-    from orchestrator.store.certificates import Folder
 
     pki = (env.etc / SITE_FILE).with_name("pki")
-    with telling(pki), Folder(pki).alone():
+    with folder_errors(pki), Folder(pki).alone():
         for name in renew_folder(pki, today(env), OTHERS_DAYS, force=force):
             if name != f"{ROOT}.pem" and not (env.etc / name).exists():
                 print(f"{pki / name}: renewed; 'bgplb site apply' and 'bgplb site join' bring it to its host")

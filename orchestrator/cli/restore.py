@@ -14,9 +14,10 @@ from orchestrator.cli import host_setup, init
 from orchestrator.cli.backup import STANDARD_STREAM
 from orchestrator.cli.environment import CliError, Environment, Exit, environment
 from orchestrator.cli.host_setup import OpenFirewallOption
-from orchestrator.cli.pki import OTHERS_DAYS, telling
 from orchestrator.cli.reset import reset
 from orchestrator.cli.server_address import LocalAddressOption, after_move, move, new_location, parse_endpoint
+from orchestrator.pki.authority import OTHERS_DAYS
+from orchestrator.site.errors import folder_errors
 
 if TYPE_CHECKING:
     from orchestrator.site.backup.archive import Backup
@@ -120,16 +121,16 @@ def _require_no_site(env: Environment) -> None:
 
 def _write_files(env: Environment, backup: "Backup", digest: str) -> None:
     """Write the backup's files for this host's users. Certificates that have aged in the backup are renewed."""
+    from orchestrator.pki.folder import renew_folder
     from orchestrator.site import systemd
     from orchestrator.site.backup.restore import Progress, write_files
-    from orchestrator.site.renewal import renew_folder
     from orchestrator.site.server import SITE_FILE
     from orchestrator.store.connect import UNIT_USER
 
     asyncio.run(systemd.create_users(UNIT_USER, systemd.JOIN_USER))
     Progress(digest).save(env.etc)
     write_files(env.etc, backup)
-    with telling(pki := (env.etc / SITE_FILE).with_name("pki")):
+    with folder_errors(pki := (env.etc / SITE_FILE).with_name("pki")):
         list(renew_folder(pki, host_setup.today(env), OTHERS_DAYS))
     Progress(digest, "services").save(env.etc)
 

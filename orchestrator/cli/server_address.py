@@ -103,8 +103,8 @@ def new_location(server: "Server", public: str | None, local: str | None) -> "De
 
 def move(env: Environment, server: "Server", location: "Decider") -> "Server":
     """Put new addresses into the server's files, and return the server as it is then."""
-    from orchestrator.cli.pki import OTHERS_DAYS
     from orchestrator.intent.folder import FolderUnreadable
+    from orchestrator.pki.authority import OTHERS_DAYS
     from orchestrator.site.relocation import relocate
 
     try:

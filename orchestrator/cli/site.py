@@ -14,8 +14,9 @@ from orchestrator.cli.environment import CliError, Environment, Exit, cli_config
 from orchestrator.cli.etcd import Names, bootstrap, principals
 from orchestrator.cli.etcd_site import CLIENTS, issue_certificates, listening, update_cluster
 from orchestrator.cli.join_endpoint import serve
-from orchestrator.cli.pki import AUTHORITY_DAYS, telling
 from orchestrator.cli.site_join import join
+from orchestrator.pki.authority import AUTHORITY_DAYS
+from orchestrator.site.errors import folder_errors
 
 if TYPE_CHECKING:
     from orchestrator.site.generate import Plan
@@ -72,23 +73,24 @@ def generate(plan: "Plan", description: Path, local: str = "") -> bool:
     `local` names a host whose bundle the caller installs, so that the operator is not told to copy it.
     """
     from dataplane.host import atomic_file
+    from orchestrator.pki.authority import CA
+    from orchestrator.pki.folder import Folder
     from orchestrator.site.etcd.settings import etcd_section
     from orchestrator.site.host_bundle import as_yaml
     from orchestrator.site.local_network import addresses
     from orchestrator.store.auth import ROOT
-    from orchestrator.store.certificates import CA, Folder
 
     folder, now, wanted = description.absolute().parent, datetime.now(UTC), plan.certificates()
     pki, machines, changed = description.parent / "pki", description.parent / "machines", False
     certificates = Folder(pki)
-    with telling(pki), certificates.alone():
+    with folder_errors(pki), certificates.alone():
         if not (pki / f"{CA}.pem").exists():
             certificates.begin(now, AUTHORITY_DAYS)
             print(f"{pki}: CA created; keep {pki}/{CA}.key on this host and back it up securely")
         issue_certificates(description, pki, wanted)
         if others := [each.name for each in certificates.issued() if each.name not in (CA, *wanted)]:
             print(f"note: {few(others)} may still log in to etcd, and is not in {description}: see docs/operations.md")
-    with telling(machines):
+    with folder_errors(machines):
         machines.mkdir(mode=0o700, exist_ok=True)
         for name, (role, *_) in plan.hosts().items():
             path, text = machines / f"{name}.yaml", plan.machine(name, role, pki).text().encode()

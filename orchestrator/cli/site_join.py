@@ -55,8 +55,8 @@ def read_machine(file: Path) -> "Machine":
     from orchestrator.config.files import parse
     from orchestrator.config.problems import ConfigError, Problem
     from orchestrator.config.yaml_text import MAX_BYTES
+    from orchestrator.pki.keys import check_pair
     from orchestrator.site.host_bundle import Machine
-    from orchestrator.store.certificates import check_pair
     from orchestrator.store.secret_files import read_secret
 
     try:
@@ -78,7 +78,7 @@ def read_machine(file: Path) -> "Machine":
 
 def _check_dates(machine: "Machine", file: Path, now_ms: int) -> None:
     """Reject a bundle with an expired certificate, so that it cannot overwrite a renewed one."""
-    from orchestrator.store.certificates import end_of
+    from orchestrator.pki.keys import end_of
 
     for field, _, pair in machine.pairs():
         if (end := end_of(pair.cert)).timestamp() * 1000 <= now_ms:

@@ -17,9 +17,11 @@ from msgspec.json import Decoder
 
 from fsm.ports import Clock
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.identity import REQUESTS, SIGNER, Authority, Request, Unfit, judged
+from orchestrator.kube.identity import REQUESTS, SIGNER, Request, judged
 from orchestrator.kube.informer import Followed
 from orchestrator.kube.resources import PEERS, Json, Object
+from orchestrator.pki.authority import Authority
+from orchestrator.pki.keys import Unfit
 from orchestrator.store.port import StoreError
 
 AGAIN_S = 5.0

@@ -12,18 +12,9 @@ import structlog
 from fsm.ports import Clock
 from orchestrator.daemon import state_file
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.identity import (
-    LIFETIME,
-    REQUESTS,
-    SIGNER,
-    USAGES,
-    USER,
-    Request,
-    Unfit,
-    asked_by,
-    is_due,
-    new_key,
-)
+from orchestrator.kube.identity import REQUESTS, SIGNER, USAGES, Request
+from orchestrator.pki.authority import LIFETIME
+from orchestrator.pki.keys import USER, Unfit, asked_by, is_due, new_key
 
 ASK_EVERY_S = 2.0
 LOOK_EVERY_S = 10.0

@@ -14,6 +14,7 @@ from orchestrator.config.problems import ConfigError, Problem, quoted
 from orchestrator.config.yaml_text import MAX_BYTES, decode, escaped
 from orchestrator.intent.folder import read_files, read_now
 from orchestrator.intent.loader import Intent
+from orchestrator.pki.authority import CA
 from orchestrator.site.description import Site
 from orchestrator.site.etcd.settings import member_name
 from orchestrator.site.etcd.state import check_members as check_members
@@ -29,7 +30,6 @@ from orchestrator.site.host_bundle import (
     as_yaml,
 )
 from orchestrator.store.auth import OWN, ROOT
-from orchestrator.store.certificates import CA
 
 
 @dataclass(frozen=True)

@@ -13,11 +13,11 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import YamlError, decode
 from orchestrator.intent.folder import read_files
 from orchestrator.intent.loader import read_intent
+from orchestrator.pki.folder import Folder
 from orchestrator.site import install
 from orchestrator.site.description import Decider
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
 from orchestrator.site.server import SITE_FILE, Server
-from orchestrator.store.certificates import Folder
 
 _RESTARTS = {"etcd.env": "etcd", "orchestrator.yaml": "bgplb-orchestrator", "edge-agent.yaml": "bgplb-edge-agent"}
 

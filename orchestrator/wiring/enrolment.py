@@ -11,7 +11,7 @@ from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.client import Api
 from orchestrator.kube.enroller import Enroller
 from orchestrator.kube.enrolment import Enrolment
-from orchestrator.kube.identity import Authority
+from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.store import auth
 from orchestrator.store.connect import read_login
 from orchestrator.store.etcd_auth import EtcdAuth
@@ -40,7 +40,8 @@ async def enroller(
         finally:
             await access.close()
 
-    signer = Enroller(api, clock, Authority(etcd.ca.read_bytes(), read_secret(authority)), admit, today, namespace)
+    ca = Authority(CA, today(), LIFETIME.days, (etcd.ca.read_bytes(), read_secret(authority)))
+    signer = Enroller(api, clock, ca, admit, today, namespace)
     return await serve(api, asyncio.create_task(signer.run()))
 
 

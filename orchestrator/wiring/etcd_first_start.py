@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 from dataplane.host.programs import start_child
 from fsm.ports import Clock
 from orchestrator.config.sections import Etcd
+from orchestrator.pki.folder import Folder
 from orchestrator.store import auth
-from orchestrator.store.certificates import Folder
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.etcd_cluster import ClusterMember, open_cluster
 from orchestrator.store.etcd_login import Login, Tls

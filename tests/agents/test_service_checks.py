@@ -18,7 +18,7 @@ from fsm.records.forwarding import Forward, digest
 from orchestrator.agents.node import service_checks
 from orchestrator.agents.node.service_checks import ForwardCheck, ServiceChecks
 from orchestrator.agents.validation import check_pool
-from orchestrator.store.certificates import Authority
+from orchestrator.pki.authority import Authority
 from tests.contract.store.clocks import VirtualClock
 
 HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </style.css>; rel=preload\r\n\r\n"

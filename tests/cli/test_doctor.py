@@ -22,8 +22,8 @@ from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.clock import BootClock
 from orchestrator.doctor import daemons, files, host
 from orchestrator.doctor.finding import Finding, Word
+from orchestrator.pki.authority import Authority
 from orchestrator.store import connect
-from orchestrator.store.certificates import Authority
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import Stage
 

@@ -10,8 +10,8 @@ from fsm.records.host import HostWarning
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.daemon import host_warnings
 from orchestrator.daemon.host_warnings import HostMonitor
+from orchestrator.pki.folder import Folder
 from orchestrator.status.host_warnings import add_host_warnings
-from orchestrator.store.certificates import Folder
 
 ISSUED = datetime(2030, 1, 1, tzinfo=UTC)
 MB = 2**20

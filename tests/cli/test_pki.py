@@ -15,7 +15,7 @@ from orchestrator.cli.environment import Exit
 from orchestrator.cli.main import app
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.registry import common_metrics
-from orchestrator.store.certificates import Folder
+from orchestrator.pki.folder import Folder
 
 MEMBER, AGENTS = ("--member", "etcd-1=10.99.0.11"), ("--edge", "edge-1", "--node", "gw-a")
 EVERYBODY = (*MEMBER, *AGENTS, "--orchestrator", "orch-1", "--operator", "alice")

@@ -10,13 +10,13 @@ import pytest
 from orchestrator.cli.environment import CliError
 from orchestrator.cli.server_address import after_move, new_location
 from orchestrator.config.problems import ConfigError
+from orchestrator.pki.folder import Folder
 from orchestrator.site.backup.archive import unpack
 from orchestrator.site.description import Decider, Join, Site
 from orchestrator.site.gateway_lists import valid_manifests
 from orchestrator.site.local_network import Uplink
 from orchestrator.site.relocation import relocate
 from orchestrator.site.server import read_server, server_of
-from orchestrator.store.certificates import Folder
 from tests.compat.backup_samples import ADDRESS as OLD
 from tests.compat.backup_samples import CURRENT
 

@@ -25,9 +25,9 @@ from orchestrator.cli.site_join import read_machine
 from orchestrator.config.files import load, parse
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.intent.folder import read_now
+from orchestrator.pki.folder import Folder
 from orchestrator.site.host_bundle import File, Machine, files_of
 from orchestrator.site.install import RECORD, Change, Foreign, carry_out, compare
-from orchestrator.store.certificates import Folder
 from tests.docs.pages import read_page
 
 ETC = Path("/etc/bgplb")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cryptography.x509 import DNSName
 
-from orchestrator.store.certificates import Authority
+from orchestrator.pki.authority import Authority
 
 
 def test_mutual_tls_with_strict_verification(tmp_path: Path) -> None:

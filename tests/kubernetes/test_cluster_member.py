@@ -16,7 +16,7 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.kube.client import Api
 from orchestrator.kube.enroller import Approver
-from orchestrator.kube.identity import asked_by, new_key
+from orchestrator.pki.keys import asked_by, new_key
 from orchestrator.site.join import cluster as joining
 from orchestrator.site.join.access import KEYS, Access
 from orchestrator.site.join.client import Client

@@ -17,7 +17,9 @@ from cryptography import x509
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
-from orchestrator.kube.identity import LIFETIME, REQUESTS, SIGNER, USAGES, Authority, asked_by, is_due, new_key
+from orchestrator.kube.identity import REQUESTS, SIGNER, USAGES
+from orchestrator.pki.authority import LIFETIME, Authority
+from orchestrator.pki.keys import asked_by, is_due, new_key
 from orchestrator.store.connect import open_store
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Refused as NotAllowed
@@ -83,7 +85,7 @@ def conditions(cluster: ControlPlane, name: str) -> list[dict[str, Any]]:
 
 def signed(ca: bytes, ca_key: bytes, key: bytes, now: datetime) -> bytes:
     """The certificate that gw-a got for its key at that time."""
-    return Authority(ca, ca_key).sign(x509.load_pem_x509_csr(asked_by("gw-a", key)), now)
+    return Authority("ca", now, LIFETIME.days, (ca, ca_key)).sign(x509.load_pem_x509_csr(asked_by("gw-a", key)), now)
 
 
 async def test_a_node_gets_a_certificate_for_itself_alone(accounts: ControlPlane, guarded: Guarded, run: Run) -> None:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from orchestrator.cli.environment import Exit
-from orchestrator.store.certificates import Authority
+from orchestrator.pki.authority import Authority
 from tests.packages.home_site import GATEWAYS, SERVER, download
 from tests.packages.quick_start import COMMANDS, QuickStart
 

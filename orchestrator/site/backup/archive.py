@@ -21,6 +21,7 @@ from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError
 from orchestrator.intent.folder import SUFFIXES
 from orchestrator.intent.loader import read_intent
+from orchestrator.pki.authority import CA, Authority
 from orchestrator.site.description import Site
 from orchestrator.site.host_bundle import MANIFESTS
 from orchestrator.site.install import RECORD, Record
@@ -28,7 +29,6 @@ from orchestrator.site.join.access import KEYS, principal_for
 from orchestrator.site.join.registry import FILE as REGISTRY
 from orchestrator.site.join.registry import Records
 from orchestrator.site.server import RECORDS, SITE_FILE
-from orchestrator.store.certificates import CA, Authority
 from orchestrator.store.generation import Meta, read_meta
 from orchestrator.store.records import RecordError, UnsupportedFormat, decode, require_supported
 from orchestrator.version import RELEASE

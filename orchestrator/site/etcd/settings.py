@@ -8,9 +8,9 @@ from pydantic import Field
 
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import Section
+from orchestrator.pki.keys import MEMBER
 from orchestrator.site.description import Decider
 from orchestrator.store.auth import OWN
-from orchestrator.store.certificates import MEMBER
 
 CLIENT_PORT, PEER_PORT = 2379, 2380
 LOOPBACK = "127.0.0.1"

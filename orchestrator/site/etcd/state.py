@@ -9,9 +9,9 @@ import msgspec
 
 from dataplane.host import atomic_file
 from orchestrator.config.problems import ConfigError, Problem, quoted
+from orchestrator.pki.folder import Issued
 from orchestrator.site.etcd.settings import USER, MemberOptions, member_name
 from orchestrator.store.auth import ROOT
-from orchestrator.store.certificates import Issued
 
 FILE = "etcd.json"
 

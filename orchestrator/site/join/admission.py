@@ -12,7 +12,7 @@ from dataplane.host.networks import host_networks
 from fsm.overlap import aggregate
 from fsm.ports import Clock
 from orchestrator.intent.folder import read_now
-from orchestrator.kube.identity import LIFETIME
+from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.site import address_plan
 from orchestrator.site.etcd.settings import etcd_section
 from orchestrator.site.gateway_lists import edit_group, set_tunnel, valid_manifests
@@ -22,7 +22,6 @@ from orchestrator.site.join.protocol import KEY_ID_DIGITS, Applicant, Denied, Jo
 from orchestrator.site.join.registry import NEW_TOKEN, Member, Records, Registry
 from orchestrator.site.server import LABEL_COMMAND, RECORDS, Server, read_server
 from orchestrator.store.auth import ROOT
-from orchestrator.store.certificates import CA, Authority
 from orchestrator.store.etcd_login import Tls
 
 

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from fsm.ports import Clock
 from orchestrator.kube.client import Api, ApiError
 from orchestrator.kube.enroller import NotNow
-from orchestrator.kube.identity import Unfit, is_due, new_key, request_for
 from orchestrator.kube.resources import GROUPS, Json, Resource
+from orchestrator.pki.keys import Unfit, is_due, new_key, request_for
 from orchestrator.site.join.client import Client
 from orchestrator.site.join.protocol import (
     CLUSTER,

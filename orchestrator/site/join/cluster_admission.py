@@ -11,6 +11,7 @@ import structlog
 
 from fsm.wording import shown
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE
+from orchestrator.pki.authority import Authority
 from orchestrator.site.address_plan import new_tunnel
 from orchestrator.site.join.access import Access
 from orchestrator.site.join.protocol import (
@@ -27,7 +28,6 @@ from orchestrator.site.join.protocol import (
 from orchestrator.site.join.registry import Cluster, Login, Records, Registry
 from orchestrator.site.server import Server, group_manifest
 from orchestrator.store.auth import OWN
-from orchestrator.store.certificates import Authority
 
 REPLACE = "run 'bgplb cluster remove' and then 'bgplb token create' on the server"
 

@@ -17,6 +17,7 @@ from cryptography import x509
 
 from fsm.ports import Clock
 from orchestrator.config.problems import ConfigError
+from orchestrator.pki.authority import CA, Authority
 from orchestrator.site.join.protocol import (
     CA_PATH,
     JOIN_PATH,
@@ -26,7 +27,6 @@ from orchestrator.site.join.protocol import (
     JoinReply,
     JoinRequest,
 )
-from orchestrator.store.certificates import CA, Authority
 from orchestrator.store.port import StoreError
 
 WINDOW_S, PER_WINDOW = 10.0, 30

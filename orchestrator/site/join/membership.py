@@ -9,7 +9,7 @@ from orchestrator.config.files import load
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import NODE_NAME, Section
 from orchestrator.intent.fields import Endpoint
-from orchestrator.kube.identity import USER
+from orchestrator.pki.keys import USER, check_pair
 from orchestrator.site.host_bundle import File, as_yaml
 from orchestrator.site.join.client import Client
 from orchestrator.site.join.protocol import (
@@ -22,7 +22,6 @@ from orchestrator.site.join.protocol import (
     make_csr,
     user_for_key,
 )
-from orchestrator.store.certificates import check_pair
 from orchestrator.store.secret_files import read_secret
 
 FILE = "membership.yaml"

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from cryptography.x509.oid import NameOID
 
 from orchestrator.config.sections import NODE_NAME
-from orchestrator.kube.identity import USER, asked_by
+from orchestrator.pki.keys import USER, asked_by
 
 SERVER_NAME = "join.bgplb.invalid"
 """The DNS name in the endpoint's certificate. No other certificate has it, so no member can pose as the endpoint."""

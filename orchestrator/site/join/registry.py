@@ -1,7 +1,6 @@
 """The server's record of join tokens, joined gateways and revoked keys. It holds digests only, no secrets."""
 
 import errno
-import fcntl
 import hmac
 import os
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from dataplane.host import atomic_file
+from dataplane.host.folder_lock import locked_folder
 from orchestrator.site.join.protocol import Denied, Token, user_of
 from orchestrator.store.auth import OWN
 
@@ -128,12 +128,8 @@ class Registry:
     @contextmanager
     def locked(self) -> Iterator[Records]:
         """Yield the token and gateway records under an exclusive file lock."""
-        descriptor = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with locked_folder(self._folder):
             yield self.read()
-        finally:
-            os.close(descriptor)
 
     def read(self) -> Records:
         """Read the token and gateway records, which are empty if the file does not exist."""

@@ -13,7 +13,8 @@ from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.init import root_access
 from orchestrator.cli.site import generate
 from orchestrator.daemon.clock import BootClock
-from orchestrator.kube.identity import new_key
+from orchestrator.pki.folder import Folder
+from orchestrator.pki.keys import new_key
 from orchestrator.site.backup.archive import EtcdContent, unpack
 from orchestrator.site.backup.restore import Progress, load_etcd, write_files
 from orchestrator.site.description import Decider
@@ -26,7 +27,6 @@ from orchestrator.site.join.protocol import Denied, JoinRequest, Token, make_csr
 from orchestrator.site.join.registry import Cluster, Records, Registry
 from orchestrator.site.join.registry import Login as ClusterLogin
 from orchestrator.site.server import SITE_FILE, read_server
-from orchestrator.store.certificates import Folder
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.etcd_cluster import open_cluster

@@ -12,7 +12,7 @@ import pytest
 from orchestrator.cli.environment import Exit
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
-from orchestrator.kube.identity import new_key, request_for
+from orchestrator.pki.keys import new_key, request_for
 from orchestrator.site.generate import read
 from orchestrator.site.host_bundle import files_of
 from orchestrator.site.join.access import KEYS

@@ -21,7 +21,8 @@ from orchestrator.cli.main import app
 from orchestrator.cli.site import generate
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.folder import read_now
-from orchestrator.kube.identity import asked_by, new_key, request_for
+from orchestrator.pki.authority import Authority
+from orchestrator.pki.keys import asked_by, end_of, new_key, request_for
 from orchestrator.site import install
 from orchestrator.site.description import Decider, Join
 from orchestrator.site.generate import read
@@ -43,7 +44,6 @@ from orchestrator.site.join.protocol import (
     read_csr,
 )
 from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
-from orchestrator.store.certificates import Authority, end_of
 from orchestrator.store.etcd import EtcdStore, Tls
 from orchestrator.store.port import Refused
 from tests.contract.store.cluster import EtcdCluster, need_etcd
@@ -203,7 +203,7 @@ async def test_a_token_gets_no_other_identity(site: Site, monkeypatch: pytest.Mo
     token, key = await site.token(), new_key()
     lines = make_csr("new", key).splitlines()
     lines[-3] = lines[-3][:-8] + "A" * 8  # within the signature
-    monkeypatch.setattr("orchestrator.kube.identity.USER", "")
+    monkeypatch.setattr("orchestrator.pki.keys.USER", "")
     users = "root", "bgplb-edge-server", "bgplb-node-manual", "bgplb-node-new_0123456789ab", endpoint.SERVER_NAME
     for csr in ("", "\n".join(lines), *(asked_by(user, key).decode() for user in users)):
         with pytest.raises(Denied, match="certificate request"):

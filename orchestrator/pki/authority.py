@@ -1,0 +1,126 @@
+"""The certificate authority (CA) that signs every certificate of etcd's members and clients."""
+
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from orchestrator.pki.keys import MEMBER, key_pem, new_key, subject_of
+
+CA = "ca"
+"""File stem of the CA. `ca.pem` is copied to every host, `ca.key` to none."""
+AUTHORITY_DAYS, OTHERS_DAYS = 3650, 825
+"""Default lifetimes of the CA, and of the certificates in its folder."""
+LIFETIME = timedelta(days=90)
+"""The lifetime of a certificate that its holder requests, and renews by itself."""
+CLOCKS_DIFFER = timedelta(minutes=5)
+SIGNS, SPEAKS = (
+    x509.KeyUsage(
+        digital_signature=not authority,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=authority,
+        crl_sign=authority,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    for authority in (True, False)
+)
+"""Key usage of the CA and of leaf certificates. Python 3.13 requires this extension."""
+
+_Extension = tuple[x509.ExtensionType, bool]
+"""An extension, and whether it is critical."""
+
+
+class Authority:
+    """A CA. The certificates that it signs are valid for `days` days from `now`."""
+
+    def __init__(self, name: str, now: datetime, days: float, known: tuple[bytes | None, bytes] | None = None) -> None:
+        """Create a CA, or load the PEM certificate and key in `known`. Raises ValueError if they are invalid.
+
+        Given only a key, it issues itself a new certificate, and the certificates that it signed stay valid.
+        """
+        self._now, self._lifetime = now, timedelta(days=days)
+        pem, key = known or (None, new_key())
+        if not isinstance(private := load_pem_private_key(key, None), ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+            raise ValueError("the CA key must be an EC or RSA key")
+        self._key = private
+        if pem is None:
+            self._name = subject_of(name)
+            pem = self._certify(self._name, private.public_key(), is_ca=True).encode()
+        self._certificate = x509.load_pem_x509_certificate(pem)
+        if private.public_key() != self._certificate.public_key():
+            raise ValueError("the CA key does not match the CA certificate")
+        self._name = self._certificate.subject
+        self.pem = pem.decode()
+        """The CA certificate."""
+
+    @property
+    def key(self) -> str:
+        """The CA's private key, in PEM."""
+        return key_pem(self._key).decode()
+
+    def issue(
+        self, common_name: str, stem: str, names: Sequence[x509.GeneralName] = (), group: str = ""
+    ) -> dict[str, str]:
+        """Create a private key and a signed certificate. Returns their PEM texts, keyed `STEM.key` and `STEM.pem`."""
+        key, parts = new_key(), list(subject_of(common_name))
+        if common_name == MEMBER:
+            parts.append(x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, stem))
+        if group:
+            parts.append(x509.NameAttribute(NameOID.ORGANIZATION_NAME, group))
+        public_key = load_pem_private_key(key, None).public_key()
+        assert isinstance(public_key, ec.EllipticCurvePublicKey)
+        return {f"{stem}.pem": self._certify(x509.Name(parts), public_key, names), f"{stem}.key": key.decode()}
+
+    def certify(self, common_name: str, key: ec.EllipticCurvePublicKey) -> str:
+        """Return a PEM client certificate for a key that was made on another host."""
+        return self._certify(subject_of(common_name), key)
+
+    def sign(self, asked: x509.CertificateSigningRequest, now: datetime) -> bytes:
+        """Answer a Kubernetes node's CSR with a PEM client certificate valid from `now`, followed by the CA's."""
+        extensions = [
+            (x509.BasicConstraints(ca=False, path_length=None), True),
+            (x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False),
+        ]
+        pem = self._sign(asked.subject, asked.public_key(), extensions, now)
+        return pem.encode() + self._certificate.public_bytes(Encoding.PEM)
+
+    def renew(self, old: x509.Certificate) -> str:
+        """Return a PEM certificate with the subject, key and extensions of `old`."""
+        extensions = [(each.value, each.critical) for each in old.extensions]
+        return self._sign(old.subject, old.public_key(), extensions, self._now)
+
+    def _certify(
+        self, subject: x509.Name, key: PublicKey, names: Sequence[x509.GeneralName] = (), *, is_ca: bool = False
+    ) -> str:
+        extensions: list[_Extension] = [
+            (x509.BasicConstraints(ca=is_ca, path_length=None), True),
+            (x509.SubjectKeyIdentifier.from_public_key(key), False),
+            (x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), False),
+            (SIGNS if is_ca else SPEAKS, True),
+        ]
+        if names:
+            extensions.append((x509.SubjectAlternativeName(names), False))
+        return self._sign(subject, key, extensions, self._now)
+
+    def _sign(self, subject: x509.Name, key: PublicKey, extensions: Iterable[_Extension], now: datetime) -> str:
+        builder = (
+            x509.CertificateBuilder()
+            .subject_name(subject)
+            .issuer_name(self._name)
+            .public_key(key)
+            .serial_number(x509.random_serial_number())
+            .not_valid_before(now - CLOCKS_DIFFER)
+            .not_valid_after(now + self._lifetime)
+        )
+        for extension, critical in extensions:
+            builder = builder.add_extension(extension, critical)
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
