@@ -10,7 +10,7 @@ from dataclasses import replace
 from fsm.availability import kubernetes_conditions, path_conditions
 from fsm.choice import candidates, moves_itself, rescuer
 from fsm.conntrack_sync import sync_conditions
-from fsm.edge_numbers import WITH_PAST, incarnation_of
+from fsm.edge_numbers import incarnation_of, kept_state
 from fsm.evaluate import damped, wants_hold
 from fsm.local_traffic import drain_conditions, loses
 from fsm.pool_view import PoolView, all_edges_fresh, announced_still
@@ -20,7 +20,7 @@ from fsm.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
 from fsm.service import service_conditions
 from fsm.split import detours, split_conditions
 from fsm.types import MANUAL, SINGLE_GATEWAY, Heartbeat, Judgement, PoolState
-from fsm.witness import GatewayView
+from fsm.witness import GatewayView, Sight
 from fsm.wording import shown
 
 RESTS = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE, PoolState.STRANDED)
@@ -207,21 +207,19 @@ def _edges(record: PoolRecord, view: PoolView) -> dict[str, EdgeView]:
     edges: dict[str, EdgeView] = {}
     for name, liveness in view.edges.items():
         report, known = view.edge_reports.get(name), record.edges.get(name, EdgeView())
-        incarnation = _incarnation(known.incarnation, incarnation_of(liveness), record.epoch)
+        incarnation = _incarnation(known, liveness, record.epoch)
         if report is None:
-            edges[name] = replace(known, incarnation=incarnation)
+            edges[name] = EdgeView(known.epoch, known.owner, known.phase, incarnation)
             continue
         phase = "installed" if report.installed else "withdrawn" if report.withdrawn else "pending"
         edges[name] = EdgeView(report.epoch, report.owner, "removed" if report.removed else phase, incarnation)
     return edges
 
 
-def _incarnation(known: str, now: str, epoch: int) -> str:
-    """Return the ID of the edge's saved state to keep in the pool's record: the stored `known` or observed `now`.
+def _incarnation(known: EdgeView, liveness: Sight, epoch: int) -> str:
+    """Return the edge's incarnation to keep in the pool's record: the current one if the epoch is valid for it.
 
-    This ID, the incarnation, changes when the edge loses its saved state. `now` is chosen if the pool's epoch (fencing
-    token) is valid for it; otherwise `known` is kept, and `fsm.edge_numbers` decides whether a new epoch is needed.
+    Otherwise the recorded one is kept, and `fsm.edge_numbers` decides whether a new epoch is needed.
     """
-    if known.startswith("*"):
-        return now or known.removeprefix("*")
-    return now if not known and (epoch == 0 or now.endswith(WITH_PAST)) else known
+    valid = known.any_incarnation or (not known.incarnation and (epoch == 0 or kept_state(liveness)))
+    return (incarnation_of(liveness) or known.incarnation) if valid else known.incarnation

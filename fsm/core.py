@@ -147,11 +147,12 @@ def _enter(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
     same_move = not moved or {draft.state, before.state} <= set(MOVING)
     record, retries = draft.record, draft.record.retries if same_move else 0
     moved_on = moved or record.epoch != before.epoch
-    last_move, makeshift = dict(record.last_move), record.makeshift
+    last_move, makeshift, reason = dict(record.last_move), record.makeshift, record.move_reason
     if record.epoch != before.epoch and record.target is not None:
         last_move = {"from": before.owner or "", "to": record.target, "epoch": record.epoch, "event": event.name}
         last_move |= {"cause": event.cause, "evidence": dict(event.evidence), "started_ms": draft.instant.wall_ms}
         makeshift = record.target if event.makeshift else makeshift
+        reason = event.reason
     for phase, value in event.phases_ms.items():
         last_move[f"{phase}_ms"] = value
     return record.updated(
@@ -163,6 +164,7 @@ def _enter(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
         cause=event.cause if moved_on else record.cause,
         evidence=dict(event.evidence) if event.evidence and moved_on else record.evidence,
         last_move=last_move,
+        move_reason=reason,
         edges=_edges(record, before, event),
         seq=before.seq + 1,
     )
@@ -171,7 +173,7 @@ def _enter(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
 def _edges(record: PoolRecord, before: PoolRecord, event: Event) -> Mapping[str, EdgeView]:
     """Return the pool's per-edge status after a transition, noting whether its epoch survives an edge's state loss.
 
-    A newly allocated epoch (fencing token) is marked `*`: valid even for an edge agent that has lost its saved state.
+    A newly allocated epoch is valid even for an edge agent that has lost its saved state.
     An epoch reserved by a failover plan is not, since it is valid only with the saved state that held the plan.
     """
     from_plan = event.name == PoolEvent.PLAN_EXECUTED or record.epoch in {plan.epoch for plan in before.plan}
@@ -179,7 +181,7 @@ def _edges(record: PoolRecord, before: PoolRecord, event: Event) -> Mapping[str,
         return record.edges
     named = event.targets if event.name == PoolEvent.EDGE_RENEWED else ()
     views = {**{name: EdgeView() for name in named}, **record.edges}
-    return {n: replace(view, incarnation=f"*{view.incarnation.removeprefix('*')}") for n, view in views.items()}
+    return {name: replace(view, any_incarnation=True) for name, view in views.items()}
 
 
 def _entry(before: PoolRecord, after: PoolRecord, event: Event, instant: Instant) -> HistoryEntry:

@@ -13,8 +13,6 @@ from fsm.types import PoolState
 from fsm.witness import Sight, evidence_of
 
 S, E = PoolState, PoolEvent
-WITH_PAST = "@0"
-"""The incarnation suffix of an edge with its fence on disk. Other suffixes give the first store revision it accepts."""
 
 
 def told(record: PoolRecord, view: PoolView) -> Event | None:
@@ -131,6 +129,11 @@ def incarnation_of(sight: Sight) -> str:
     return sight.record.incarnation if sight.record is not None else ""
 
 
+def kept_state(liveness: Sight) -> bool:
+    """Return whether an edge agent is registered, and has the saved state of its whole past."""
+    return liveness.record is not None and liveness.record.kept_state
+
+
 def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
     """Return an EdgeRenewed event if an edge's state requires a new epoch (fencing token) for the pool, or None.
 
@@ -154,16 +157,13 @@ def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
 
 def renewed(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
     """Return the live edges that were added, or lost their saved state, after the pool's epoch was allocated."""
-    return tuple(
-        name for name in fresh_edges(view) if _incarnation_changed(record, name, incarnation_of(view.edges[name]))
-    )
+    return tuple(name for name in fresh_edges(view) if _is_new(view.edges[name], record.edges.get(name, EdgeView())))
 
 
-def _incarnation_changed(record: PoolRecord, edge: str, now: str) -> bool:
-    known = record.edges.get(edge, EdgeView()).incarnation
-    if not now or now == known or known.startswith("*"):
+def _is_new(liveness: Sight, known: EdgeView) -> bool:
+    if known.any_incarnation or incarnation_of(liveness) in ("", known.incarnation):
         return False
-    return bool(known) or not now.endswith(WITH_PAST)
+    return bool(known.incarnation) or not kept_state(liveness)
 
 
 def outage_measured(record: PoolRecord, view: PoolView) -> Event | None:

@@ -12,10 +12,8 @@ from fsm.records.services import LocalService
 from fsm.types import NO_ENDPOINTS
 from fsm.witness import GatewayView
 
-FOLLOWS_ENDPOINTS = "following the endpoints of "
-"""How the cause of such a move begins."""
 LONGEST_BACKOFF_MS = 4000
-"""The flap damping limit for such moves. While the pool waits, a Service is down."""
+"""The flap damping limit for moves that follow endpoints. While the pool waits, a Service is down."""
 ENDPOINTS_MISSING = "LocalEndpointsMissing"
 """The condition that the owner serves only some of the pool's Services. If it serves none, NO_ENDPOINTS applies."""
 NOT_ON_OWNER, ON_NO_GATEWAY = "NoEndpointOnOwner", "NoEndpointOnAnyGateway"

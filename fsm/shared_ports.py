@@ -14,7 +14,7 @@ def claim_faults(spec: PoolSpec, faults: Iterable[tuple[str, PathFault]]) -> Ite
     for edge, fault in faults:
         for claim in spec.services.claims if spec.services is not None else ():
             target = [prefix.partition("/")[0] for prefix in fault.prefixes] == [claim.mapping.to]
-            if target and fault.detail.startswith(claim.mapping.declined("")):
+            if target and fault.mapping == claim.mapping.label:
                 yield claim, edge, fault
 
 

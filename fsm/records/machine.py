@@ -46,14 +46,15 @@ class EdgeView:
     """The last known state of a pool at one edge.
 
     `incarnation` is an ID that changes when the edge loses its saved state; this is the value for which the pool's
-    current epoch (fencing token) was issued. A leading `*` means that the epoch is valid for any incarnation, and the
-    next one observed is recorded.
+    current epoch was issued. `any_incarnation` marks an epoch that was just allocated and so is valid for whichever
+    the edge has now. `fsm.conditions.observe` records that one and clears the mark before the record is stored.
     """
 
     epoch: int = 0
     owner: str | None = None
     phase: str = "unknown"
     incarnation: str = ""
+    any_incarnation: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +135,8 @@ class PoolRecord:
     """The pool's gateways are Kubernetes Nodes, and there have been at least two."""
     service_changes: tuple[ServiceChange, ...] = ()
     """The latest changes, oldest first; see `fsm.service_history`."""
+    move_reason: str = ""
+    """The `MoveReason` of `last_move`. Only flap damping reads it, which starts afresh under each leader."""
 
     @property
     def id(self) -> MachineId:

@@ -46,6 +46,11 @@ class AgentRecord:
     """A gateway's TLS certificate for conntrack sync, DER in base64; empty from versions without TLS."""
     warnings: tuple[HostWarning, ...] = ()
 
+    @property
+    def kept_state(self) -> bool:
+        """Whether the edge ignores no earlier commands. Its `incarnation` is INSTANCE@FIRST_ACCEPTED_REVISION."""
+        return self.incarnation.partition("@")[2] == "0"
+
 
 @dataclass(frozen=True, slots=True)
 class DuplicateReport:
@@ -108,6 +113,13 @@ class PathFault:
     """Whether clients of these prefixes are known to get no service through this host."""
     fix: str = ""
     """The command or setting that removes the cause."""
+    mapping: str = ""
+    """The `label` of the port mapping that the edge declines, if that is the fault."""
+
+    def __post_init__(self) -> None:
+        label, declined, _ = self.detail.partition(" is not forwarded: ")
+        if declined and not self.mapping:  # older edges name the mapping only there
+            object.__setattr__(self, "mapping", label)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from fsm.served import OWNER_UNFIT, UNSERVED
 from fsm.types import UNSERVED_CONDITIONS, PoolState
 
 SERVED = frozenset(PoolState) - UNSERVED - {PoolState.TERMINATING}
+WITH_PAST = "@0"
 FOLLOWS_ENDPOINTS = "following the endpoints of "
 
 

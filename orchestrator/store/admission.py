@@ -278,7 +278,14 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
     TrafficReport: {"total": whole(PoolTraffic), "pools": by_name(whole(PoolTraffic), MAX_POOLS)},
     PoolTraffic: {"inbound": whole(Flow), "outbound": whole(Flow)},
     Flow: dict.fromkeys(("bytes", "packets", "drops", "bits_per_s", "packets_per_s", "drops_per_s"), number),
-    PathFault: {"kind": name, "detail": text, "prefixes": each(prefix, 64), "certain": anything, "fix": text},
+    PathFault: {
+        "kind": name,
+        "detail": text,
+        "prefixes": each(prefix, 64),
+        "certain": anything,
+        "fix": text,
+        "mapping": text,
+    },
     GatewayWitness: {
         "session": one_of(Session),
         "probe": one_of(Probe),

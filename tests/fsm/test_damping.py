@@ -6,7 +6,8 @@ import pytest
 
 from fsm.core import handle, resume
 from fsm.evaluate import damped, next_event
-from fsm.events import Event, PoolEvent
+from fsm.events import Event, MoveReason, PoolEvent
+from fsm.local_traffic import LONGEST_BACKOFF_MS
 from fsm.records import PoolRecord
 from fsm.served import availability_of
 from fsm.types import DAMPING_LONGEST_MS, Instant, PoolState
@@ -43,6 +44,19 @@ def moved(times_s: list[float]) -> PoolRecord:
 )
 def test_backoff(times_s: list[float], backoff_ms: int) -> None:
     assert moved(times_s).backoff_ms == backoff_ms
+
+
+@pytest.mark.parametrize(
+    ("cause", "reason", "backoff_ms"),
+    [
+        ("any wording", MoveReason.ENDPOINTS, LONGEST_BACKOFF_MS),
+        ("following the endpoints of shop", MoveReason.OTHER, 64_000),
+    ],
+)
+def test_the_backoff_depends_on_the_reason_code_and_not_on_the_message(cause, reason, backoff_ms) -> None:
+    record = replace(moved([100]), state=S.ACTIVE_HEALTHY, target=None, backoff_ms=32_000)
+    after = handle(record, Event(E.MOVE_WANTED, cause, "gw-b", reason=reason), Instant(101, 0), record.epoch).record
+    assert (after.backoff_ms, after.move_reason) == (backoff_ms, reason)
 
 
 def test_damped_lasts_as_long_as_the_backoff() -> None:

@@ -53,12 +53,12 @@ def test_the_number_of_a_plan_is_no_new_one_for_an_edge_that_forgot_the_plan() -
     world = settled()
     (plan,) = world.machine.plan
     world.edge_forgets("edge-1")
-    known = world.machine.edges["edge-1"].incarnation
+    known = world.machine.edges["edge-1"]
     moved = Event(PoolEvent.OWNER_UNFIT, "down", target=plan.target)
     by_plan = handle(world.machine, moved, world.instant(), world.counter).record
-    assert (by_plan.epoch, by_plan.edges["edge-1"].incarnation) == (plan.epoch, known)
+    assert (by_plan.epoch, by_plan.edges["edge-1"]) == (plan.epoch, known)
     without = handle(replace(world.machine, plan=()), moved, world.instant(), world.counter).record
-    assert (without.epoch, without.edges["edge-1"].incarnation) == (world.counter + 1, f"*{known}")
+    assert (without.epoch, without.edges["edge-1"]) == (world.counter + 1, replace(known, any_incarnation=True))
 
 
 @pytest.mark.parametrize("make", [pending, held, idle, stranded], ids=lambda made: made.__name__)

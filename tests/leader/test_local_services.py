@@ -56,6 +56,8 @@ async def test_the_backoff_of_other_moves_does_not_delay_following_endpoints():
     for _ in range(8):
         world.ask("move", "web", other(world.machine().owner))
         await world.round(leader)
+    worded_alike = world.machine().last_move | {"cause": "following the endpoints of shops/shop"}
+    world.put(KEYS.machine("pool", "web"), replace(world.machine(), last_move=worded_alike))
     target = other(world.machine().owner)
     assert world.machine().backoff_ms > 10_000
     leader.offer(group(), with_shop(target))

@@ -1,0 +1,77 @@
+"""Fields that replace markers in strings: the releases' records are understood, and ours are safe for the releases."""
+
+import json
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from fsm.core import resume
+from fsm.evaluate import damped
+from fsm.events import MoveReason
+from fsm.records import AgentRecord, EdgeView, PathFault, Plan, PoolRecord
+from fsm.records.forwarding import PortMapping
+from fsm.types import Instant
+from orchestrator.store.records import decode, encode
+from tests.compat.releases import RELEASES, install
+from tests.compat.stored import SITES
+from tests.leader.model import KEYS, other, settled
+
+TAKE_OVER = """
+import sys
+from fsm.core import resume
+from fsm.records import PoolRecord
+from fsm.types import Instant
+from orchestrator.store.records import decode, encode
+
+record = decode(sys.stdin.buffer.read(), PoolRecord)
+sys.stdout.buffer.write(encode(resume(record, Instant(1.0, 0), "released", record.term + 1)))
+"""
+
+
+def stored(site, prefix, type_):
+    return [decode(text.encode(), type_) for key, text in site.store.items() if key.startswith(prefix)]
+
+
+@pytest.mark.parametrize("site", SITES.values(), ids=SITES)
+def test_a_released_pool_record_needs_neither_a_move_reason_nor_an_incarnation_mark(site):
+    incarnations = {agent.incarnation for agent in stored(site, KEYS.agent("edge", "edge-1"), AgentRecord)}
+    records = stored(site, KEYS.machines_prefix, PoolRecord)
+    assert {edge.incarnation for record in records for edge in record.edges.values()} == incarnations
+    for record in records:
+        damped_by_endpoints = replace(record, moves_s=(1.0,), backoff_ms=4000)
+        assert not damped(resume(damped_by_endpoints, Instant(1.0, 0), "ours", record.term + 1), 1.0)
+
+
+async def test_the_incarnation_mark_is_never_stored():
+    world, leader = await settled()
+    world.ask("move", "web", other(world.machine().owner))
+    await world.round(leader, ticks=4)
+    writes = [c.value for _, changes in world.server.log for c in changes if c.key == KEYS.machine("pool", "web")]
+    records = [decode(value, PoolRecord) for value in writes]
+    assert len({record.epoch for record in records if record.edges}) > 1
+    assert not any(edge.any_incarnation for record in records for edge in record.edges.values())
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_leader_takes_over_our_record_and_leaves_no_stale_reason(release, tmp_path):
+    edges = {"edge-1": EdgeView(1, "gw-a", "installed", "6f0c@0")}
+    ours = PoolRecord("web", "ActiveHealthy", "gw-a", epoch=1, plan=(Plan("gw-b", 2, 1),), edges=edges)
+    ours = replace(ours, move_reason=MoveReason.ENDPOINTS, moves_s=(1.0,), backoff_ms=4000)
+    install(release, tmp_path)
+    command = [tmp_path / "bin/python", "-I", "-c", TAKE_OVER]
+    theirs = decode(subprocess.run(command, input=encode(ours), capture_output=True, check=True).stdout, PoolRecord)
+    assert (theirs.owner, theirs.epoch, theirs.plan, theirs.edges) == (ours.owner, ours.epoch, ours.plan, edges)
+    assert (theirs.move_reason, theirs.moves_s) == ("", ())
+
+
+@pytest.mark.parametrize(("incarnation", "kept"), [("6f0c@0", True), ("6f0c@10", False), ("", False)])
+def test_an_incarnation_says_whether_the_edge_kept_its_state(incarnation, kept):
+    assert AgentRecord("edge-1", "edge", "6f0c", "1", incarnation=incarnation).kept_state == kept
+
+
+def test_the_fault_of_a_released_edge_names_its_port_mapping():
+    released = {"kind": "in-use", "detail": "111/tcp is not forwarded: the edge itself listens on port 111"}
+    label = PortMapping("", "tcp", 111, 111, "192.0.2.12").label
+    assert decode(json.dumps(released).encode(), PathFault).mapping == label
+    assert decode(encode(PathFault("in-use", "any wording", mapping=label)), PathFault).mapping == label
