@@ -1,3 +1,12 @@
-"""The pure failover logic: state machines, gateway health, placement and desired state. No I/O, clock or randomness."""
+"""The pure failover logic: state machines, gateway health, placement and desired state. No I/O, clock or randomness.
+
+Terms used throughout:
+
+- An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
+- A failover plan authorises an edge in advance to move a pool to a given gateway without the leader.
+- A NetworkGateway is a resource that names the pool used for the SNAT of tenants' egress traffic.
+- An attachment is a tenant network's connection to a compute node.
+- An inner address is the source address of a tenant's packets between compute node and gateway.
+"""
 
 from fsm import _compat  # noqa: F401  (installs the compatibility layer)

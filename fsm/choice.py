@@ -1,7 +1,4 @@
-"""Selects the gateway that takes over a pool, preferring ready gateways to degraded ones.
-
-A failover plan authorises an edge in advance to move a pool to a given gateway without the leader.
-"""
+"""Selects the gateway that takes over a pool, preferring ready gateways to degraded ones."""
 
 from collections.abc import Iterable
 

@@ -1,8 +1,4 @@
-"""Derives a pool's conditions, standby and per-edge status from observations.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
-authorises an edge in advance to move a pool to a given gateway without the leader.
-"""
+"""Derives a pool's conditions, standby and per-edge status from observations."""
 
 from collections.abc import Sequence
 from dataclasses import replace

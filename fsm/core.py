@@ -1,8 +1,6 @@
 """The state machine driver: (record, event, instant) -> (record, effects), independent of etcd, BIRD and the kernel.
 
 `handle` applies one event; `settle` applies all events that follow from one set of observations.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
 """
 
 from collections.abc import Callable, Mapping

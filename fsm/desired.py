@@ -1,8 +1,6 @@
 """Computes the desired state of edge and node agents from pool records and accepted manifests.
 
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
-authorises an edge in advance to move a pool to a given gateway without the leader. A session address is a LAN address
-that moves with a pool, and to which its clients are source-NATed.
+A session address is a LAN address that moves with a pool, and to which its clients are source-NATed.
 """
 
 from collections.abc import Iterable, Mapping
@@ -37,7 +35,7 @@ Key = tuple[str, str]
 
 
 def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
-    """Return the pool's desired state on an edge: its gateway, epoch (fencing token) and pre-authorised failovers."""
+    """Return the pool's desired state on an edge: its gateway, epoch and pre-authorised failovers."""
     owner, epoch = record.owner, record.epoch
     if record.state == S.TERMINATING:
         return EdgePool(spec.addresses, None, epoch, deleted=True)
@@ -89,7 +87,7 @@ def _session_address_holder(record: PoolRecord) -> str | None:
 
 
 def served(record: PoolRecord, spec: PoolSpec, gateway: str | None) -> int:
-    """Return the pool's epoch (fencing token) on `gateway` if that gateway may carry tenant egress traffic, else 0.
+    """Return the pool's epoch on `gateway` if that gateway may carry tenant egress traffic, else 0.
 
     In a planned move the old owner keeps the traffic until the last edge has switched. An edge accepts the old owner's
     packets for a while after switching, but accepts none from the new owner before switching.

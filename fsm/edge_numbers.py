@@ -1,8 +1,4 @@
-"""Derives events from the epochs that edges report: executed failover plans, lost edge state and rejected epochs.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
-authorises an edge in advance to move a pool to a given gateway without the leader.
-"""
+"""Derives events from the epochs that edges report: executed failover plans, lost edge state and rejected epochs."""
 
 from fsm import split
 from fsm.events import Event, PoolEvent
@@ -26,7 +22,7 @@ def told(record: PoolRecord, view: PoolView) -> Event | None:
 
 
 def _executed_plan(record: PoolRecord, view: PoolView) -> Event | None:
-    """Return a PlanExecuted event if the edges report a higher epoch (fencing token) than the pool's record, or None.
+    """Return a PlanExecuted event if the edges report a higher epoch than the pool's record, or None.
 
     This normally means that an edge failed the pool over by itself, following a plan from the leader.
 
@@ -111,7 +107,7 @@ def _chain_ends(plans: tuple[Plan, ...]) -> list[Plan]:
 
 
 def _number_refused(record: PoolRecord, view: PoolView) -> Event | None:
-    """Return a NumberRefused event if an edge rejects the pool's epoch (fencing token) as too low, otherwise None.
+    """Return a NumberRefused event if an edge rejects the pool's epoch as too low, otherwise None.
 
     That happens when another pool held one of this pool's prefixes under a higher epoch.
     """
@@ -135,7 +131,7 @@ def kept_state(liveness: Sight) -> bool:
 
 
 def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
-    """Return an EdgeRenewed event if an edge's state requires a new epoch (fencing token) for the pool, or None.
+    """Return an EdgeRenewed event if an edge's state requires a new epoch for the pool, or None.
 
     An edge that was added, or lost its saved state, after the epoch was allocated may have failed the pool over without
     reporting it. A new epoch is also needed if an edge has a higher epoch than a restored etcd while the pool is being

@@ -4,9 +4,7 @@ A command is rejected if its epoch is below the highest one accepted for any ove
 are ordered by (epoch, mod_revision). A command with a higher epoch takes its prefixes from any other pool, so no prefix
 is ever in two commands. A deletion claims no prefix: it is neither blocked by other pools nor affects them.
 
-A command is the leader's instruction to route a pool's prefixes to one gateway. An epoch is a fencing token: a number
-that rises with every change of a pool's owning gateway. A failover plan authorises an edge in advance to move a pool to
-a given gateway without the leader.
+A command is the leader's instruction to route a pool's prefixes to one gateway.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -40,7 +38,7 @@ class Accepted:
 class FenceState:
     """An edge's saved record of accepted routing commands, which it uses to reject outdated ones.
 
-    `floor` is the highest epoch (fencing token) accepted per prefix, and outlives deleted pools.
+    `floor` is the highest epoch accepted per prefix, and outlives deleted pools.
     """
 
     pools: Mapping[str, Accepted] = field(default_factory=dict)
@@ -49,12 +47,12 @@ class FenceState:
 
     @property
     def highest_epoch(self) -> int:
-        """The highest epoch (fencing token) that this edge has ever accepted for any prefix."""
+        """The highest epoch that this edge has ever accepted for any prefix."""
         return max(self.floor.values(), default=0)
 
     @property
     def reserved_epoch(self) -> int:
-        """The highest epoch (fencing token) that this edge has accepted or holds for a pre-authorised failover."""
+        """The highest epoch that this edge has accepted or holds for a pre-authorised failover."""
         plans = (plan.epoch for accepted in self.pools.values() for plan in accepted.command.plan)
         return max(self.highest_epoch, max(plans, default=0))
 
@@ -175,7 +173,7 @@ def forget(state: FenceState, *pools: str) -> FenceState:
 def standing(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:
     """Return the pre-authorised failovers in `plans` that an edge can execute one after another, in order.
 
-    The first must start from `epoch` (a fencing token), and each later one from the epoch that the previous one sets.
+    The first must start from `epoch`, and each later one from the epoch that the previous one sets.
     """
     chain: list[Plan] = []
     for plan in plans:

@@ -2,9 +2,7 @@
 
 Unit tests, the simulation and `bgplb history check` share them.
 
-S1 to S6 label the invariants. An epoch is a fencing token: a number that rises with every change of a pool's owning
-gateway. A failover plan authorises an edge in advance to move a pool to a given gateway without the leader. The fence
-is the edge's check that rejects routing commands with outdated epochs.
+S1 to S6 label the invariants. The fence is the edge's check that rejects routing commands with outdated epochs.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -36,7 +34,7 @@ Step = tuple[str, str, str]
 
 @dataclass(frozen=True, slots=True)
 class PrefixSnapshot:
-    """One prefix's routing in an edge's kernel, with the owner and epoch (fencing token) that the edge last accepted.
+    """One prefix's routing in an edge's kernel, with the owner and epoch that the edge last accepted.
 
     `sends_to` are the gateways that its routes point at, and `accepts_from` those whose AllowedIPs contain it. After a
     planned move, the previous owner `predecessor` may still send for `linger_left_ms`.
@@ -153,8 +151,8 @@ def _holder(entry: HistoryEntry) -> str | None:
 def plan_faults(command: EdgePool) -> list[str]:
     """Check the pre-authorised failovers in an edge's routing command, and return the violations of invariant S2.
 
-    Each must start from the preceding epoch (fencing token), set a higher one, and target a gateway that is neither the
-    owner nor an earlier target.
+    Each must start from the preceding epoch, set a higher one, and target a gateway that is neither the owner nor an
+    earlier target.
     """
     found: list[str] = []
     base, named = command.epoch, {command.owner}
@@ -185,7 +183,7 @@ def plans_keep_their_numbers(plans: Iterable[Plan], entries: Sequence[HistoryEnt
 
 @dataclass(frozen=True, slots=True)
 class Obeyed:
-    """A log entry: `agent` applied the desired state of `prefix` that carried the fencing token `epoch`."""
+    """A log entry: `agent` applied the desired state of `prefix` that carried `epoch`."""
 
     agent: str
     prefix: str

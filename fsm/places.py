@@ -26,7 +26,7 @@ class LeaderPlace:
 
 @dataclass(frozen=True, slots=True)
 class CounterPlace:
-    """The etcd key of the counter from which epochs, the fencing tokens of pool ownership, are allocated."""
+    """The etcd key of the counter from which epochs are allocated."""
 
 
 @dataclass(frozen=True, slots=True)

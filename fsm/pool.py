@@ -1,9 +1,6 @@
 """The pool state machine: its states, transitions and deliberately ignored events.
 
 Guards and actions are in `fsm.pool_acts`. `fsm.evaluate` derives the events from observations.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
-authorises an edge in advance to move a pool to a given gateway without the leader.
 """
 
 from fsm.desired import ARMED

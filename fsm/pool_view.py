@@ -1,7 +1,4 @@
-"""The snapshot of observations from which a pool's next event is derived.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
-"""
+"""The snapshot of observations from which a pool's next event is derived."""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

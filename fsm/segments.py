@@ -1,7 +1,7 @@
 """Builds and validates SRv6 segment identifiers (SIDs) and inner addresses.
 
 A locator is an IPv6 prefix that the fabric routes to a node or an egress gateway. A SID is a locator followed by a
-function. An inner address is the source address of a tenant's packets between compute node and gateway.
+function.
 """
 
 from collections.abc import Sequence
@@ -53,12 +53,12 @@ def inner_address(block: str, number: int) -> str:
 
 
 def inner_addresses(blocks: Sequence[str], number: int) -> tuple[str, ...]:
-    """Return the inner (tenant source) address at index `number` of each CIDR block; empty if any is too small."""
+    """Return the inner address at index `number` of each CIDR block; empty if any is too small."""
     return tuple(inner_address(block, number) for block in blocks) if fits(blocks, number) else ()
 
 
 def fits(blocks: Sequence[str], number: int) -> bool:
-    """Return whether every CIDR block in `blocks` has a usable inner (tenant source) address at index `number`."""
+    """Return whether every CIDR block in `blocks` has a usable inner address at index `number`."""
     return all(0 <= number < room(block) for block in blocks)
 
 

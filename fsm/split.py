@@ -1,8 +1,8 @@
 """Reconciles the edges of a pool with `failover: PerEdge`, each of which executes the failover plans by itself.
 
-All edges hold the same plans, so an epoch (fencing token) names the same gateway everywhere. The pool's record follows
-the edge with the lowest epoch. An edge with a higher one is *ahead*: it rejects commands until the pool gets a new
-epoch. The pool is *split* while such an edge routes to a gateway other than the owner.
+All edges hold the same plans, so an epoch names the same gateway everywhere. The pool's record follows the edge with
+the lowest epoch. An edge with a higher one is *ahead*: it rejects commands until the pool gets a new epoch. The pool is
+*split* while such an edge routes to a gateway other than the owner.
 """
 
 from collections.abc import Mapping

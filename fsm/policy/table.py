@@ -2,9 +2,6 @@
 
 Its actions are the only code that changes a policy's NetworkGateway (`gateway`) and its routes (`places`). The desired
 state of compute nodes and gateways is derived from these two fields.
-
-A NetworkGateway is a resource that names the pool used for SNAT. An attachment is a tenant network's connection to a
-compute node. An inner address is the source address of a tenant's packets between compute node and gateway.
 """
 
 from collections.abc import Callable, Mapping
@@ -148,7 +145,7 @@ class PolicyDraft:
 
 
 def assign_gateway(draft: PolicyDraft) -> None:
-    """Assign the egress policy a NetworkGateway, the resource that names its SNAT pool.
+    """Assign the egress policy a NetworkGateway.
 
     Uses the operator's choice if there is one, and rendezvous hashing otherwise.
     """

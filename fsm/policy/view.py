@@ -1,8 +1,4 @@
-"""Inputs of the egress policy state machine: NetworkGateways (resources that name an SNAT pool), pools, agent reports.
-
-An attachment is a tenant network's connection to a compute node. An inner address is the source address of a tenant's
-packets between compute node and gateway.
-"""
+"""Inputs of the egress policy state machine: NetworkGateways, pools, agent reports."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

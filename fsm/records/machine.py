@@ -1,7 +1,4 @@
-"""The leader's persistent state: pool state machines, their history, known agents and current problems.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
-"""
+"""The leader's persistent state: pool state machines, their history, known agents and current problems."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
@@ -80,7 +77,7 @@ class PoolRecord:
     """The persistent state of one pool's state machine.
 
     `owner`: the gateway that holds the pool, until a move to `target` takes effect.
-    `epoch`: the fencing token of the latest ownership change.
+    `epoch`: that of the latest ownership change.
     `base_epoch`: the epoch that the edges still use while a planned move is being prepared.
     `addresses`: the prefixes for which the epoch was allocated.
     `retries`: deadlines missed during this move; each doubles the next deadline.

@@ -1,8 +1,4 @@
-"""Desired state that the leader writes and agents converge to, whatever their previous state.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. An inner address is the
-source address of a tenant's packets between compute node and gateway.
-"""
+"""Desired state that the leader writes and agents converge to, whatever their previous state."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -77,7 +73,7 @@ class AgentBase:
 class EdgePool:
     """The leader's command to an edge to route a pool's prefixes to the gateway `owner`.
 
-    Commands are ordered by `epoch` (the fencing token), then by their etcd mod_revision.
+    Commands are ordered by `epoch`, then by their etcd mod_revision.
 
     Stored in etcd under `desired/edge/NAME/pool/POOL`.
     """

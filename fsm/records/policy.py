@@ -1,7 +1,4 @@
-"""Parts of an egress policy's record that its state machine maintains.
-
-An inner address is the source address of a tenant's packets between compute node and gateway.
-"""
+"""Parts of an egress policy's record that its state machine maintains."""
 
 from dataclasses import dataclass
 

@@ -1,9 +1,4 @@
-"""Records that agents write for the leader: registrations and observed state.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway. A failover plan
-authorises an edge in advance to move a pool to a given gateway without the leader. An attachment is a tenant network's
-connection to a compute node.
-"""
+"""Records that agents write for the leader: registrations and observed state."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

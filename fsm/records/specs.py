@@ -1,8 +1,4 @@
-"""Records of operator input: accepted manifests, and requests with their replies.
-
-An attachment is a tenant network's connection to a compute node. An inner address is the source address of a tenant's
-packets between compute node and gateway.
-"""
+"""Records of operator input: accepted manifests, and requests with their replies."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,4 @@
-"""Serialises NetworkGateways and egress policies as JSON for `bgplb status`, `fsm dump` and metrics. Does no I/O.
-
-An attachment is the connection of a tenant's network (VPC) to a VRF on a compute node.
-"""
+"""Serialises NetworkGateways and egress policies as JSON for `bgplb status`, `fsm dump` and metrics. Does no I/O."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -112,10 +109,7 @@ def summary(known: Knowledge) -> Json:
 
 
 def inner_addresses(known: Knowledge) -> list[tuple[str, ...]]:
-    """List (inner address, policy, VPC, attachment, node) for every egress policy on each of its compute nodes.
-
-    An inner address is the source address with which a policy's packets reach the egress gateway.
-    """
+    """List (inner address, policy, VPC, attachment, node) for every egress policy on each of its compute nodes."""
     gateways = known.network_gateways()
     return [
         (inner, display_name(policy.name), policy.vpc, policy.attachment, node)
