@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export MYPY_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bgplb/mypy
 
 .DEFAULT_GOAL := help
-.PHONY: help python setup demo demo-kubernetes demo-egress check test test-system test-debian13 chaos fuzz sim vm image packages containers lint quick every docs crds bench bench-rivals setup-traffic bench-traffic measure figures soak lock clean
+.PHONY: help python setup demo demo-kubernetes demo-egress check test test-system test-debian13 chaos fuzz sim vm image packages containers lint quick every docs site crds bench bench-rivals setup-traffic bench-traffic measure figures soak lock clean
 
 help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
@@ -46,7 +46,7 @@ test: setup ## lint, unit, contract and API-server tests, 50 simulation seeds, a
 	@$(PYTHON) deploy/setup/pinned.py --no-build
 	$(BESIDE) every
 
-test-system: setup ## the rest: daemons, labs, packages, real nodes, egress, kernel WireGuard; builds a kernel and Go programs once
+test-system: setup site ## the rest: the manual, daemons, labs, packages, real nodes, egress, kernel WireGuard; builds a kernel and Go programs once
 	@$(PYTHON) deploy/setup/setup.py --browser --firewalls || [ "$$CI" != true ] # outside CI, their tests are skipped by name
 	@$(PYTHON) deploy/setup/pinned.py
 	$(BIN)/python deploy/image/build.py || [ "$$CI" != true ] # fills the cache of its layers
@@ -95,6 +95,10 @@ lint: setup ## ruff with its security rules, mypy --strict on the source, import
 
 docs: setup ## regenerate the reference pages and diagrams in docs/
 	@for script in docs/generate_*.py; do echo "docs: $$script"; $(BIN)/python "$$script" || exit 1; done
+
+site: setup ## render the manual to build/site, with search; a broken link fails
+	rm -rf $(BUILD)/site
+	$(BIN)/sphinx-build --quiet --fail-on-warning --fresh-env -c docs -d $(BUILD)/site-cache . $(BUILD)/site
 
 crds: setup ## regenerate the CRDs and chart objects in deploy/kubernetes (GROUP=...: a custom API group)
 	$(BIN)/python deploy/kubernetes/generate.py $(GROUP)

@@ -229,7 +229,7 @@ def configuration() -> str:
             "`cli.yaml`. The section `etcd` is the same as above.",
             [r for r in _rows(CliConfig, "") if "." not in r[0]],
         ),
-        ("A site", "`site.yaml`, which [`bgplb site apply`](../install.md) reads.", list(_rows(Site, ""))),
+        ("A site", "`site.yaml`, which [`bgplb site apply`](../install-hosts.md) reads.", list(_rows(Site, ""))),
     ):
         body = _table(rows) if rows else "It has only the settings of both agents.\n"
         parts.append(f"\n## {title}\n\n{sentence}\n\n{body}")

@@ -33,7 +33,6 @@ TIERS = {
     "fsm": "the core: tables, rules, properties",
     "scripts": "scripted event sequences, compared with golden output",
     "sim": "deterministic simulation",
-    "model": "exhaustive exploration of small systems",
     "birdctl": "BIRD's control protocol and configuration",
     "dataplane": "the kernel state model, and the real kernel in a namespace",
     "config": "validation and error messages of configuration and manifests",
@@ -52,7 +51,7 @@ TIERS = {
     "vm": "kernel WireGuard and IPVS, in a guest kernel",
     "lab": "whole labs: namespaces, real packets, faults",
 }
-QUICK = ("style", "fsm", "scripts", "sim", "model")
+QUICK = ("style", "fsm", "scripts", "sim")
 LAST = ("contract", "kubernetes", "lab")
 SERVERS = ("wiring", "trust", "contract", "kubernetes", "egress", "containers", "vm", "lab")
 # Tests of `make test-system`, by the start of their ids, and the exceptions. Single cases carry the marker themselves.

@@ -1,7 +1,6 @@
 """Manages links, addresses, routes and rules over persistent rtnetlink sockets.
 
-It uses pyroute2's asyncio classes with two precautions. Strict checking makes the kernel filter dumps, since parsing a
-full BGP table in Python would stall the event loop for seconds. And we enter other namespaces ourselves. For speed,
+It uses pyroute2's asyncio classes, but enters other namespaces itself. For speed,
 :mod:`dataplane.rtnetlink.route_writer` writes routes and :mod:`dataplane.rtnetlink.reader` does all reading.
 """
 

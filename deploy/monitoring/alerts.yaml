@@ -1,4 +1,4 @@
-# Alerts for Prometheus on the metrics of bgplb. docs/operations.md explains what to do about each.
+# Alerts for Prometheus on the metrics of bgplb. docs/monitoring.md explains what to do about each.
 #
 # They expect a job for each kind of daemon: bgplb-orchestrator, bgplb-edge and bgplb-node.
 # severity: page needs action now, ticket can wait until morning, info needs none.

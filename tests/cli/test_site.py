@@ -32,13 +32,13 @@ from tests.docs.pages import read_page
 
 ETC = Path("/etc/bgplb")
 MACHINES = ("edge-1", "gw-a", "gw-b", "orch-1", "orch-2", "orch-3")
-INSTALL = read_page("docs/install.md")
+INSTALL = read_page("docs/install-hosts.md")
 SITE, MANIFESTS = INSTALL.section("2. Describe the site").blocks("yaml")
 
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The description of docs/install.md with its manifests; no etcd answers."""
+    """The description of docs/install-hosts.md with its manifests; no etcd answers."""
     monkeypatch.setattr("orchestrator.cli.site.listening", lambda machines, port: {one.name: False for one in machines})
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "web.yaml").write_text(MANIFESTS)
@@ -240,7 +240,7 @@ def test_what_is_in_the_way_is_named_with_the_next_step(site: Path) -> None:
 
 def test_both_setups_lead_to_the_same_configuration(site: Path) -> None:
     apply(site)
-    by_hand = INSTALL.section("Manual setup")
+    by_hand = read_page("docs/install-manual.md")
     roles = {"orch-1": "orchestrator", "edge-1": "edge-agent", "gw-a": "node-agent"}
     for section, (name, role) in zip(("Orchestrators", "Edge", "Gateways"), roles.items(), strict=True):
         made = files_of(read_machine(site.parent / "machines" / f"{name}.yaml"), ETC)

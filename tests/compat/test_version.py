@@ -1,5 +1,6 @@
 """The version tells builds apart, and depends on nothing but the source."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from orchestrator.cli.main import app
 from orchestrator.store.migrations import FORMAT_1_VERSION
 from orchestrator.version import RELEASE, build_version
 from tests.compat.releases import RELEASES, REPOSITORY
+from tests.docs.pages import read_page
 
 
 def test_the_command_line_and_the_package_metadata_report_it():
@@ -24,6 +26,12 @@ def test_the_command_line_and_the_package_metadata_report_it():
 def test_this_version_follows_every_release():
     versions = [Version(version) for version in (*RELEASES, RELEASE)]
     assert versions == sorted(set(versions))
+
+
+def test_the_changelog_and_the_upgrade_page_name_every_release():
+    assert re.findall(r"^## (\S+)", read_page("CHANGELOG.md").text, re.MULTILINE) == [RELEASE, *reversed(RELEASES)]
+    table = read_page("docs/upgrades.md").section("Versions").text
+    assert dict(re.findall(r"^\| (\S+) \| ([0-9a-f]{7}) \|", table, re.MULTILINE)) == RELEASES
 
 
 def test_it_changes_with_the_source_and_with_nothing_else(tmp_path):

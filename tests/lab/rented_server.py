@@ -35,7 +35,7 @@ ip -o link | grep bgplb || true; for v in 4 6; do ip -$v rule; ip -$v route show
 
 def gateway_node(machine: Machine) -> Machine:
     """Add the firewall, and take the API server's network off the delayed uplink."""
-    (commands,) = read_page("docs/gateway-pods.md").section("Firewall").blocks("sh")
+    (commands,) = read_page("docs/firewall.md").section("Kubernetes gateway nodes").blocks("sh")
     openings = "".join(f"{shlex.split(line)[1]}\n" for line in commands.splitlines())
     ports = tuple(replace(port, segment="") if port.bridge == MANAGEMENT else port for port in machine.ports)
     return replace(machine, ports=ports, nft=CLUSTER_FIREWALL + openings)

@@ -47,7 +47,7 @@ def test_every_metric_exists_with_its_labels() -> None:
 
 def test_each_alert_has_a_case_and_a_page_that_says_what_to_do() -> None:
     assert CASES.keys() == RULES.keys()
-    page = (REPOSITORY / "docs" / "operations.md").read_text()
+    page = (REPOSITORY / "docs" / "monitoring.md").read_text()
     assert re.findall(r"^#+ (Bgplb\w+)$", page, re.M) == list(RULES), "in the same order"
 
 

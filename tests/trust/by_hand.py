@@ -1,4 +1,4 @@
-"""The manual setup of docs/install.md, typed into the same six machines: each step takes its text from the page."""
+"""docs/install-manual.md, typed into the same six machines: each step takes its text from the page."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,4 +1,4 @@
-"""docs/install.md, typed into six machines that have a bare Debian: each step takes its text from the page."""
+"""docs/install-hosts.md, typed into six machines that have a bare Debian: each step takes its text from the page."""
 
 import array
 import json
@@ -27,8 +27,9 @@ LAB = REPOSITORY / "deploy" / "lab"
 
 
 def blocks(section: str, language: str) -> list[str]:
-    """The code blocks of one section of the installation guide."""
-    return read_page("docs/install.md").section(section).blocks(language)
+    """The code blocks of one section of the installation guides. Only those for separate hosts have numbers."""
+    page = "docs/install-hosts.md" if section[0].isdigit() else "docs/install-manual.md"
+    return read_page(page).section(section).blocks(language)
 
 
 class Installation:

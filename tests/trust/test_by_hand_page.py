@@ -1,4 +1,4 @@
-"""The manual setup of docs/install.md on machines with systemd leads to the same installation."""
+"""docs/install-manual.md on machines with systemd leads to the same installation."""
 
 import pytest
 

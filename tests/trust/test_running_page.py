@@ -1,4 +1,4 @@
-"""docs/install.md on machines with systemd: what it promises of the installation, and of each unit, comes true."""
+"""docs/install-hosts.md on machines with systemd: what it promises of the site, and of each unit, comes true."""
 
 import subprocess
 import time

@@ -1,6 +1,6 @@
 """The live page in a real browser: it follows a real orchestrator, runs nothing of strangers, and says when it is old.
 
-`BGPLB_PAGE_PNG=docs/page.png` draws the picture of docs/operations.md.
+`BGPLB_PAGE_PNG=docs/page.png` draws the picture of docs/monitoring.md.
 """
 
 import asyncio

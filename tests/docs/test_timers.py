@@ -1,0 +1,57 @@
+"""The page of timers and thresholds states the values of the code."""
+
+import pytest
+
+from dataplane.probe import congestion, delay, prober, window
+from dataplane.wireguard import resolver
+from fsm import types
+from orchestrator.agents import bursts
+from orchestrator.agents.edge import reset_guard as edge_guard
+from orchestrator.agents.edge import routes, shared_outage
+from orchestrator.agents.node import foreign_rules, one_way, tunnel_reset
+from orchestrator.agents.node import reset_guard as gateway_guard
+from orchestrator.leader import deadlines
+from tests.docs.pages import read_page
+
+PAGE = " ".join(read_page("docs/reference/timers.md").text.split())
+STATEMENTS = [
+    *(f"| {p.multiplier} x {p.interval_ms} ms | {p.probe_interval_ms} ms |" for p in types.PROFILES.values()),
+    f"plus {window.DUE_ROUND_TRIPS} times the jitter. That allowance is at least {window.DUE_MINIMUM_S * 1000:g} ms",
+    f"| {window.FAILING_AFTER} replies in a row",
+    f"| unfit | {types.PROBE_UNFIT_AFTER} probes",
+    f"| {window.LOSSY_AT} of the last {window.WINDOW} probes are lost, until that falls to {window.LOSSY_UNTIL}.",
+    f"lossy path | {window.SILENCE} probes",
+    f"| ready | {types.PROBE_SETTLED_AFTER} probes",
+    f"lost {prober.FULL_SIZE_MISSES} times in a row, or {prober.FULL_SIZE_MISSES_CONGESTED} times",
+    f"delayed by {delay.QUEUE_MINIMUM_S * 1000:g} ms",
+    f"for {delay.QUEUE_STANDS_S * 1000:g} ms on end",
+    f"last {delay.BASE_PERIOD_S / 60:g} to {delay.BASE_PERIOD_S / 30:g} minutes",
+    f"congested for {congestion.HOLD_S:g} s",
+    f"any packet within {congestion.QUIET_S * 1000:g} ms",
+    f"stream of {congestion.STREAM_PACKETS_PER_S:,} packets",
+    f"replies for at most {congestion.LONGEST_SILENCE_S:g} s",
+    f"probes pass | planned move after {types.FLAP_MOVE_AFTER_MS / 1000:g} s",
+    f"move` | planned move after {types.SUSPECT_MOVE_AFTER_MS / 1000:g} s",
+    f"impaired | planned move after {types.PARTIAL_MOVE_AFTER_MS / 1000:g} s",
+    f"length, at most {shared_outage.LONGEST_GRACE_S:g} s",
+    f"after {types.DAMPING_FREE_MOVES} moves in {types.DAMPING_WINDOW_MS / 1000:g} s",
+    f"waits {types.DAMPING_FIRST_MS / 1000:g} s, doubling up to {types.DAMPING_LONGEST_MS / 1000:g} s",
+    f"after {tunnel_reset.RESET_S:g} s; every {tunnel_reset.AGAIN_S:g} s",
+    f"later every {tunnel_reset.SELDOM_S:g} s",
+    f"a new source port after {one_way.UNANSWERED * one_way.INTERVAL_S:g} s",
+    f"is resolved | every {resolver.REFRESH_S:g} s",
+    f"marks | every {foreign_rules.LOOK_EVERY_S:g} s",
+    f"{edge_guard.MOST_RULES:,} port ranges, and {edge_guard.MOST_RESERVED} ports",
+    f"| gateway | {gateway_guard.MOST_RULES} rules",
+    f"objects from {routes.SHARED_FROM} prefixes",
+    f"{deadlines.GRACE_PER_MOVE_S * 1000:g} ms for each pool in transition beyond {deadlines.FREE_MOVES},",
+    f"{deadlines.GRACE_PER_POOL_S * 1000:g} ms for each pool beyond {deadlines.FREE_POOLS:,}",
+    f"more than {bursts.BURST} pools | It lasts {bursts.PAUSE_FACTOR} times",
+    f"at most {bursts.LONGEST_PAUSE_S:g} s or {bursts.PAUSE_PER_POOL_S * 1000:g} ms a pool",
+    f"{bursts.REST_PER_RECORD_S * 1000:g} ms for each pool beyond {bursts.FEW_RECORDS}.",
+]
+
+
+@pytest.mark.parametrize("statement", STATEMENTS)
+def test_page_states_the_value_of_the_code(statement: str) -> None:
+    assert statement in PAGE
