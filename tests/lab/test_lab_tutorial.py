@@ -45,9 +45,9 @@ def run(command: str, lab_id: str) -> str:
     return "".join(" ".join(line.split()) + "\n" for line in done.stdout.splitlines())
 
 
-def test_tutorial_commands_print_what_the_page_shows(run_id: str) -> None:
+def test_tutorial_commands_print_what_the_page_shows() -> None:
     need_prerequisites()
-    lab = Lab(lab_id := f"{run_id}u", print)
+    lab = Lab(lab_id := f"tuto{os.getpid()}", print)
     session = "".join(read_page("docs/tutorial.md").blocks("console"))
     session = session.replace("lab up", f"lab up --id {lab_id}").replace("lab down", f"lab down --id {lab_id}")
     session = session.replace("bgplb-lab/lab/", f"bgplb-lab/{lab_id}/").replace("lab lab", f"lab {lab_id}")
