@@ -13,7 +13,7 @@ from fsm.records.forwarding import digest
 from fsm.service import with_service
 from fsm.shared_ports import claim_faults, refusal_conditions
 from fsm.split import with_partial_paths
-from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED
+from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, NotReady
 from fsm.witness import GatewayView
 
 
@@ -30,9 +30,7 @@ def for_pool(
     if len(faulty) in (0, len(gateways)):
         return gateways
     text = "it does not forward the pool's traffic"
-    unfit = (
-        replace(view, ready=False, usable=False, blocked=True, not_ready=(*view.not_ready, text)) for view in faulty
-    )
+    unfit = (replace(x.not_ready_because(NotReady.NOT_FORWARDING, text), usable=False, blocked=True) for x in faulty)
     return {**gateways, **{view.name: view for view in unfit}}
 
 

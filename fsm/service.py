@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from fsm.records import Condition, NodePoolReport, PoolSpec
 from fsm.records.forwarding import digest
-from fsm.types import SERVICE_ABSENT, SERVICE_DOWN, Judgement, Probe
+from fsm.types import SERVICE_ABSENT, SERVICE_DOWN, Judgement, NotReady, Probe
 from fsm.witness import GatewayView
 
 SERVICE_DEGRADED = "ServiceDegraded"
@@ -49,7 +49,7 @@ def _compared(view: GatewayView, best: str) -> GatewayView:
     if _RANK[view.service] <= _RANK[best]:
         return view
     text = f"the health check {_TEXT[view.service]}"
-    view = replace(view, ready=False, not_ready=(*view.not_ready, text))
+    view = view.not_ready_because(NotReady.HEALTH_CHECK, text)
     if view.service != Probe.FAILING:
         return view
     if best == Probe.PASSING and view.judgement in (Judgement.HEALTHY, Judgement.SUSPECT, Judgement.NONE):

@@ -88,6 +88,30 @@ class Heartbeat(StrEnum):
     """The agent's etcd lease has expired."""
 
 
+class NotReady(StrEnum):
+    """Why a gateway cannot take a pool."""
+
+    HEARTBEAT_LATE = "HeartbeatLate"
+    PROBES_FAILING = "ProbesFailing"
+    PROBES_SETTLING = "ProbesSettling"
+    NO_REPORT = "NoReport"
+    PRECONDITIONS = "PreconditionsUnmet"
+    NO_EDGE = "NoEdge"
+    SESSION_DOWN = "SessionDown"
+    IMPAIRED = "Impaired"
+    LAN_LOST = "LanLost"
+    DRAINED = "Drained"
+    SHUTTING_DOWN = "ShuttingDown"
+    FLAPPING = "Flapping"
+    HEALTH_CHECK = "HealthCheckNotPassing"
+    NOT_FORWARDING = "NotForwarding"
+
+
+POOL_VERBS = ("drain", "move", "hold", "release", "accept")
+GATEWAY_VERBS = ("gateway-drain", "gateway-undrain", "gateway-silence")
+"""The operator's requests whose subject is a pool, and those whose subject is a gateway."""
+
+
 class Judgement(StrEnum):
     """A gateway's health, combined from sessions, probes and heartbeats (docs/architecture.md)."""
 

@@ -3,7 +3,7 @@
 `judge` implements the decision table in docs/architecture.md; `view_gateway` applies it across all edges.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from fsm import cluster
@@ -17,7 +17,7 @@ from fsm.records import (
     PathFault,
     SyncReport,
 )
-from fsm.types import PROBE_UNFIT_AFTER, Heartbeat, Judgement, Probe, Session
+from fsm.types import PROBE_UNFIT_AFTER, Heartbeat, Judgement, NotReady, Probe, Session
 
 UNSEEN = GatewayWitness()
 
@@ -91,12 +91,19 @@ class GatewayView:
     @property
     def only_drained(self) -> bool:
         """Whether it would be ready if it were not drained."""
-        return self.judgement is Judgement.HEALTHY and self.not_ready == ("drained",) and not self.blocked
+        return self.judgement is Judgement.HEALTHY and self.not_ready_codes == (NotReady.DRAINED,) and not self.blocked
 
     unreachable_from: tuple[str, ...] = ()
     """The edges that get no packets through it, if only some. Edges that reach no gateway are left out."""
     failing_at: tuple[str, ...] = ()
     """Those edges and the ones with an impaired path to it: a reason to move, once the hold-down time is over."""
+    not_ready_codes: tuple[NotReady, ...] = ()
+    """The code of each message in `not_ready`."""
+
+    def not_ready_because(self, code: NotReady, message: str) -> "GatewayView":
+        """Return a copy that is not ready, with one more reason."""
+        codes = (*self.not_ready_codes, code)
+        return replace(self, ready=False, not_ready=(*self.not_ready, message), not_ready_codes=codes)
 
 
 def lacking(seen: GatewayWitness) -> tuple[str, ...]:
@@ -248,9 +255,8 @@ def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView
     drain, cordon = world.drains.get(name), group.cordoned.get(name)
     drained_why = f" by {drain.by}: {drain.reason}" if drain else f" by Kubernetes: {cordon}" if cordon else ""
     drained, leaving = bool(drained_why) or name in group.leaving, bool(report and report.leaving)
-    persistent = _persistent_reasons(report, seen, lan_lost, drained, leaving)
-    transient = _transient_reasons(liveness, seen)
-    not_ready = (*transient, *persistent, *impairments)
+    persistent = tuple(_persistent_reasons(report, seen, lan_lost, drained, leaving))
+    not_ready = (*_transient_reasons(liveness, seen), *persistent, *((NotReady.IMPAIRED, x) for x in impairments))
     return GatewayView(
         name=name,
         judgement=judgement,
@@ -270,7 +276,8 @@ def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView
         failing_at=tuple(edge for edge in disputing if by_edge[edge] in (*UNREACHABLE, Judgement.IMPAIRED)),
         by_edge=by_edge,
         evidence=_evidence(liveness, everywhere, lan_lost),
-        not_ready=not_ready,
+        not_ready=tuple(message for _, message in not_ready),
+        not_ready_codes=tuple(code for code, _ in not_ready),
         awaited=any(w.awaited for w in seen),
         dead_edges=tuple(edge for edge in current.silent_edges if edge not in everywhere) if current else (),
         sync=current.sync if current else None,
@@ -281,7 +288,7 @@ def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView
 
 def restless(view: GatewayView) -> GatewayView:
     """Mark a gateway as not ready and not usable because its self-reported readiness is flapping."""
-    return replace(view, ready=False, usable=False, not_ready=(*view.not_ready, "flapping"))
+    return replace(view.not_ready_because(NotReady.FLAPPING, "flapping"), usable=False)
 
 
 def _observation(report: EdgeReport | None, gateway: str) -> GatewayWitness:
@@ -292,16 +299,14 @@ def _heartbeat(liveness: Sight | None) -> Heartbeat:
     return liveness.heartbeat if liveness else Heartbeat.EXPIRED
 
 
-def _transient_reasons(liveness: Sight, seen: list[GatewayWitness]) -> tuple[str, ...]:
-    """Return the short-lived reasons why a gateway is not ready; these alone do not remove it from failover plans."""
-    reasons: list[str] = []
+def _transient_reasons(liveness: Sight, seen: list[GatewayWitness]) -> Iterator[tuple[NotReady, str]]:
+    """Yield the short-lived reasons why a gateway is not ready; these alone do not remove it from failover plans."""
     if liveness.heartbeat is not Heartbeat.FRESH:
-        reasons.append(f"heartbeat {liveness.heartbeat}")
+        yield NotReady.HEARTBEAT_LATE, f"heartbeat {liveness.heartbeat}"
     if failing := sorted({w.family for w in seen if w.family and w.probe == Probe.FAILING}):
-        reasons.append(f"{' and '.join(failing)} probes fail")
+        yield NotReady.PROBES_FAILING, f"{' and '.join(failing)} probes fail"
     elif any(not w.settled for w in seen):
-        reasons.append("probes not settled")
-    return tuple(reasons)
+        yield NotReady.PROBES_SETTLING, "probes not settled"
 
 
 def _persistent_reasons(
@@ -310,26 +315,24 @@ def _persistent_reasons(
     lan_lost: bool,
     drained: bool,
     leaving: bool,
-) -> tuple[str, ...]:
-    """Return the lasting reasons why a gateway is not ready for pools, such as a failed precondition or a drain."""
-    reasons: list[str] = []
+) -> Iterator[tuple[NotReady, str]]:
+    """Yield the lasting reasons why a gateway is not ready for pools, such as a failed precondition or a drain."""
     if report is None:
-        reasons.append("no report from its agent")
+        yield NotReady.NO_REPORT, "no report from its agent"
     elif not report.ready:
         failed = [f"{p.name} ({p.detail})" if p.feature else p.name for p in report.preconditions if not p.ok]
-        reasons.append(f"preconditions: {', '.join(failed) or 'not all checked'}")
+        yield NotReady.PRECONDITIONS, f"preconditions: {', '.join(failed) or 'not all checked'}"
     if not seen:
-        reasons.append("no edge agent is sending heartbeats")
+        yield NotReady.NO_EDGE, "no edge agent is sending heartbeats"
     if not_up := sorted({w.reason or w.session for w in seen if w.session != Session.UP}):
-        reasons.append(f"session not up ({', '.join(not_up)})")
-    reasons += dict.fromkeys(what for w in seen for what in lacking(w))
+        yield NotReady.SESSION_DOWN, f"session not up ({', '.join(not_up)})"
+    yield from dict.fromkeys((NotReady.IMPAIRED, what) for w in seen for what in lacking(w))
     if lan_lost:
-        reasons.append("cluster LAN lost")
+        yield NotReady.LAN_LOST, "cluster LAN lost"
     if drained:
-        reasons.append("drained")
+        yield NotReady.DRAINED, "drained"
     if leaving:
-        reasons.append("shutting down")
-    return tuple(reasons)
+        yield NotReady.SHUTTING_DOWN, "shutting down"
 
 
 def evidence_of(seen: GatewayWitness) -> dict[str, str]:

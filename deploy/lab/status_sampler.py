@@ -5,6 +5,7 @@ Run on an orchestrator host as `python -m bgplb_lab.status_sampler`.
 
 import json
 import time
+from collections.abc import Mapping
 
 from orchestrator.cli.environment import CliError, Environment
 from orchestrator.client.status import status_now
@@ -17,7 +18,7 @@ def main() -> None:
     environment = Environment()
     while True:
         try:
-            verdict = status_now(environment, None, None, None)["verdict"]
+            verdict: Mapping[str, object] = status_now(environment, None, None, None)["verdict"]
         except CliError as error:
             verdict = {"word": "UNKNOWN", "text": str(error), "reasons": []}
         print(json.dumps({"t_ns": time.monotonic_ns(), **verdict}), flush=True)

@@ -4,18 +4,17 @@ It uses only this host's state, so it shows where traffic goes even while etcd i
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
 from typing import Any
+
+from msgspec import to_builtins
 
 from fsm.availability import blocks
 from fsm.fence import Accepted
-from fsm.records import Condition, EdgePoolReport, EdgeReport, GatewayWitness, NodePoolReport, NodeReport
-from fsm.types import PATH_BLOCKED, Heartbeat, Judgement, Probe, Session, family_of
+from fsm.records import EdgePoolReport, EdgeReport, GatewayWitness, NodePoolReport, NodeReport
+from fsm.types import PATH_BLOCKED, Heartbeat, Judgement, NotReady, Probe, Session, family_of
 from fsm.witness import evidence_of, judge, lacking
 from orchestrator.agents.edge.plans import next_plans
-
-Json = dict[str, Any]
-SCHEMA = 1
+from orchestrator.status.document import SCHEMA, EdgeStatus, GatewayStatus, MoveStatus, PoolStatus, RawStatus
 
 
 def edge_status(
@@ -24,7 +23,7 @@ def edge_status(
     pools: Mapping[str, EdgePoolReport],
     held: Mapping[str, Accepted],
     problems: Sequence[str],
-) -> Json:
+) -> RawStatus:
     """Build an edge's local status: each pool's owner and each gateway's health.
 
     `held` has the routing command in force for each pool.
@@ -32,15 +31,15 @@ def edge_status(
     active = {pool: accepted for pool, accepted in held.items() if not accepted.command.deleted}
     owners = {pool: accepted.command.owner for pool, accepted in active.items()}
     gateways = seen.gateways if seen is not None else {}
-    edge: Json = {
+    edge: EdgeStatus = {
         "name": name,
         "group": None,
         "agent": str(Heartbeat.FRESH),
         "bird": seen.bird if seen is not None else "unseen",
         "highest_epoch": seen.highest_epoch if seen is not None else None,
-        "gateways": {gateway: asdict(observation) for gateway, observation in sorted(gateways.items())},
+        "gateways": to_builtins(dict(sorted(gateways.items()))),
         "problems": [],
-        "faults": [asdict(fault) for fault in seen.faults] if seen is not None else [],
+        "faults": to_builtins(list(seen.faults)) if seen is not None else [],
     }
     return {
         **_envelope("edge", name, problems),
@@ -53,31 +52,37 @@ def edge_status(
     }
 
 
-def _with_health(pool: Json, observed: EdgeReport | None) -> Json:
+def _with_health(pool: PoolStatus, observed: EdgeReport | None) -> PoolStatus:
     """Return a pool's status entry, extended with its gateway's health and the edge faults that block its traffic.
 
     The health covers only the address families that the pool uses.
     """
-    if observed is None or pool["owner"] not in observed.gateways:
+    if observed is None or pool["owner"] is None or pool["owner"] not in observed.gateways:
         return pool
     prefixes = tuple(pool["prefixes"])
-    owner = judge(observed.gateways[pool["owner"]].over(family_of(prefixes)), Heartbeat.FRESH)
-    blocked = [
-        asdict(Condition(PATH_BLOCKED, "NotForwarded", f.detail)) for f in observed.faults if blocks(f, prefixes)
-    ]
-    return pool | {"owner_judgement": str(owner), "conditions": [*blocked, *pool["conditions"]]}
+    pool["owner_judgement"] = str(judge(observed.gateways[pool["owner"]].over(family_of(prefixes)), Heartbeat.FRESH))
+    blocking = (fault.detail for fault in observed.faults if blocks(fault, prefixes))
+    pool["conditions"][:0] = [{"type": PATH_BLOCKED, "reason": "NotForwarded", "message": text} for text in blocking]
+    return pool
 
 
-def _envelope(role: str, name: str, problems: Sequence[str]) -> Json:
-    store = {"revision": None, "age_ms": 0, "generation": None}
-    machine = {"role": role, "name": name}
-    return {"schema": SCHEMA, "machine": machine, "store": store, "leader": None, "problems": list(problems)}
+def _envelope(role: str, name: str, problems: Sequence[str]) -> RawStatus:
+    return {
+        "schema": SCHEMA,
+        "machine": {"role": role, "name": name},
+        "store": {"revision": None, "age_ms": 0, "generation": None},
+        "leader": None,
+        "problems": list(problems),
+        "pools": [],
+        "gateways": [],
+        "edges": [],
+    }
 
 
-def _edge_pool(edge: str, pool: str, accepted: Accepted, report: EdgePoolReport | None) -> Json:
+def _edge_pool(edge: str, pool: str, accepted: Accepted, report: EdgePoolReport | None) -> PoolStatus:
     command, plan = accepted.command, next(iter(next_plans(accepted.command)), None)
     state = "installed" if report is not None and report.installed else "not installed"
-    move: Json | None = None
+    move: MoveStatus | None = None
     if accepted.carried_out:
         evidence = {"edge": edge, **(evidence_of(accepted.left) if accepted.left is not None else {})}
         last = accepted.carried_out[-1]
@@ -93,7 +98,7 @@ def _edge_pool(edge: str, pool: str, accepted: Accepted, report: EdgePoolReport 
     }
 
 
-def _pool(name: str, state: str, owner: str | None, epoch: int, error: str) -> Json:
+def _pool(name: str, state: str, owner: str | None, epoch: int, error: str) -> PoolStatus:
     return {
         "name": name,
         "group": None,
@@ -112,16 +117,21 @@ def _pool(name: str, state: str, owner: str | None, epoch: int, error: str) -> J
     }
 
 
-def _gateway(name: str, observed: GatewayWitness, carries: Sequence[str]) -> Json:
-    not_ready = [] if observed.session == Session.UP else [f"session not up ({observed.reason or observed.session})"]
-    not_ready += [] if observed.probe == Probe.PASSING else [f"probe {observed.probe}"]
-    not_ready += lacking(observed)
+def _gateway(name: str, observed: GatewayWitness, carries: Sequence[str]) -> GatewayStatus:
+    not_ready: dict[str, NotReady] = {}
+    if observed.session != Session.UP:
+        not_ready[f"session not up ({observed.reason or observed.session})"] = NotReady.SESSION_DOWN
+    if observed.probe != Probe.PASSING:
+        code = NotReady.PROBES_FAILING if observed.probe == Probe.FAILING else NotReady.PROBES_SETTLING
+        not_ready[f"probe {observed.probe}"] = code
+    not_ready |= dict.fromkeys(lacking(observed), NotReady.IMPAIRED)
     return {
         "name": name,
         "group": None,
         "agent": "unseen",
         "ready": not not_ready,
-        "not_ready": not_ready,
+        "not_ready": list(not_ready),
+        "not_ready_codes": list(map(str, not_ready.values())),
         "session": observed.session,
         "probe": observed.probe,
         "judgement": str(judge(observed, Heartbeat.FRESH)),
@@ -135,18 +145,20 @@ def _gateway(name: str, observed: GatewayWitness, carries: Sequence[str]) -> Jso
 
 def gateway_status(
     name: str, seen: NodeReport | None, pools: Mapping[str, NodePoolReport], problems: Sequence[str]
-) -> Json:
+) -> RawStatus:
     """Build a gateway's local status: the pools that it announces and its failed readiness checks.
 
     Whether the gateway is reachable is known only to the edges.
     """
-    failed = [f"{p.name}: {p.detail}" if p.detail else p.name for p in seen.preconditions if not p.ok] if seen else []
-    ready = seen is not None and seen.ready
+    checks, ready = (seen.preconditions, seen.ready) if seen else ((), False)
+    failed = {f"{p.name}: {p.detail}" if p.detail else p.name: p.name for p in checks if not p.ok}
+    if not failed and not ready:
+        failed["checks incomplete"] = str(NotReady.PRECONDITIONS)
     announced = [pool for pool, report in sorted(pools.items()) if report.announcing]
     own = _gateway(name, GatewayWitness(), announced)
     own |= {"agent": str(Heartbeat.FRESH), "ready": ready, "leaving": bool(seen and seen.leaving)}
-    own |= {"judgement": str(Judgement.NONE), "not_ready": failed or ([] if ready else ["checks incomplete"])}
-    own["faults"] = [asdict(fault) for fault in seen.faults] if seen else []
+    own |= {"judgement": str(Judgement.NONE), "not_ready": list(failed), "not_ready_codes": list(failed.values())}
+    own["faults"] = to_builtins(list(seen.faults)) if seen else []
     own["unproven"] = [f"nothing arrives from {edge}" for edge in seen.silent_edges] if seen else []
     own["unproven"] += [f"health check of {pool}: {r.service_error}" for pool, r in pools.items() if r.service_error]
     return {
@@ -156,17 +168,16 @@ def gateway_status(
             for pool, r in sorted(pools.items())
         ],
         "gateways": [own],
-        "edges": [],
     }
 
 
-def dump(status: Json) -> Json:
+def dump(status: RawStatus) -> dict[str, Any]:
     """Convert a status to the format of `bgplb fsm dump`. The history is empty, because it is stored only in etcd."""
     fields = ("name", "state", "owner", "target", "standby", "epoch", "superseded", "since", "cause", "conditions")
     machines = [
         {
             "type": "pool",
-            **{field: pool[field] for field in fields},
+            **{key: value for key, value in pool.items() if key in fields},
             "plan": [],
             "deadline": None,
             "leader": "",
@@ -176,5 +187,5 @@ def dump(status: Json) -> Json:
         }
         for pool in status["pools"]
     ]
-    found = {key: status[key] for key in ("schema", "machine", "problems")}
+    found = {key: value for key, value in status.items() if key in ("schema", "machine", "problems")}
     return {**found, "revision": None, "age_ms": 0, "machines": machines}

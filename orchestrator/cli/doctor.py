@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from orchestrator.config.sections import Root
     from orchestrator.doctor.finding import Finding
 
-HISTORY = 200
-"""Number of history items per pool in a support bundle; enough to include all that etcd retains."""
 COLOURS = {"ok": "green", "skipped": "dim", "warn": "yellow", "FAIL": "bold red"}
 
 
@@ -124,16 +122,16 @@ def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
     import asyncio
 
     from dataplane.host import atomic_file
-    from orchestrator.cli.fsm import history_now
+    from orchestrator.client.history import WHOLE_HISTORY, history_now
     from orchestrator.client.status import status_now
     from orchestrator.daemon.process import VERSION
     from orchestrator.doctor import bundle, files
 
     print("collecting status, history, routes, rules and journals", file=sys.stderr, flush=True)
     packed = {"findings.json": bundle.as_json({"version": VERSION, **report})}
-    views: dict[str, Callable[[], dict[str, Any]]] = {
+    views: dict[str, Callable[[], object]] = {
         "status.json": lambda: status_now(env, None, None, None),
-        "history.json": lambda: history_now(env, HISTORY),
+        "history.json": lambda: history_now(env, WHOLE_HISTORY),
     }
     for name, view in views.items():
         try:

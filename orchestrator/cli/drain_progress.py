@@ -3,7 +3,6 @@
 import sys
 from pathlib import Path
 
-from orchestrator.client.drain_progress import *  # noqa: F403
 from orchestrator.client.drain_progress import wait_until_empty
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.config.cli import CliConfig

@@ -16,22 +16,18 @@ from orchestrator.cli.environment import (
     environment,
 )
 from orchestrator.cli.output import age, edge_texts, structured, table
-from orchestrator.client.sources import look, require_readable
+from orchestrator.client.history import WHOLE_HISTORY, history_now
+from orchestrator.client.sources import require_readable
 from orchestrator.status.history import order, told
 
 if TYPE_CHECKING:
     from fsm.table import Table
-    from orchestrator.config.cli import CliConfig
-    from orchestrator.store.port import KeyValue, Store
 
 app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
     help="Show the state machines of pools and egress policies, their history, and their tables.",
 )
-
-
-WHOLE_HISTORY = 200
 
 
 class MachineKind(enum.StrEnum):
@@ -144,17 +140,6 @@ def _dump_policy(found: dict[str, Any], output: DumpFormat) -> None:
             egress.show_history(history)
 
 
-def history_now(
-    env: Environment, newest: int, pool: str | None = None, config: Path | None = None, socket: Path | None = None
-) -> dict[str, Any]:
-    """Fetch the `fsm dump` document from etcd or a local daemon. Raises CliError.
-
-    It has each pool's state and last `newest` moves, and the last `newest` operator requests.
-    """
-    request = {"cmd": "dump", "history": newest}
-    return look(env, config, socket, request, lambda store, cli: _read(env, store, cli, pool, newest))
-
-
 @app.command("table")
 def show_table(
     kind: Annotated[
@@ -178,41 +163,6 @@ def _table(kind: MachineKind) -> "Table[Any]":
     from fsm.pool import POOL
 
     return POOL if kind is MachineKind.POOL else POLICY
-
-
-def read_dump(env: Environment, config: Path | None, history: int) -> dict[str, Any]:
-    """Fetch the `fsm dump` document for all pools, with the last `history` moves of each. Raises CliError."""
-    request = {"cmd": "dump", "history": history}
-    return look(env, config, None, request, lambda store, cli: _read(env, store, cli, None, history))
-
-
-async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | None, history: int) -> dict[str, Any]:
-    from fsm.places import MachinePlace, SpecPlace
-    from orchestrator.status import view
-    from orchestrator.status.egress import node_prefixes
-    from orchestrator.store.keys import DELETED_POOL_KIND, EGRESS_POLICY_KIND, Keys
-
-    keys = Keys(cli.etcd.prefix)
-    began = env.clock.now()
-    snapshot = await store.list(keys.machines_prefix)
-    items: dict[str, KeyValue] = {kv.key: kv for kv in snapshot.items}
-    for key in list(items) if history else ():
-        parsed = keys.parse(key)
-        if isinstance(parsed, MachinePlace) and pool in (None, parsed.name):
-            entries = await store.list(keys.history_prefix(parsed.type, parsed.name))
-            items |= {kv.key: kv for kv in entries.items}
-    for prefix in (keys.specs_prefix, *([keys.requests_prefix] if history else [])):
-        items |= {kv.key: kv for kv in (await store.list(prefix)).items}
-    if any(key.startswith(f"{keys.specs_prefix}{EGRESS_POLICY_KIND}/") for key in items):
-        for prefix in node_prefixes(keys):
-            items |= {kv.key: kv for kv in (await store.list(prefix)).items}
-    tombstones = keys.below(SpecPlace, DELETED_POOL_KIND)
-    deleted = {key.removeprefix(tombstones).rpartition(".")[0] for key in items if key.startswith(tombstones)}
-    for name in deleted if history else ():
-        if name and pool in (None, name):
-            items |= {kv.key: kv for kv in (await store.list(keys.history_prefix("pool", name))).items}
-    age_ms = round((env.clock.now() - began) * 1000)
-    return view.dump(items, keys, revision=snapshot.revision, age_ms=age_ms, history=history, pool=pool)
 
 
 def _draw(output: DumpFormat, kind: MachineKind, machines: list[dict[str, Any]]) -> None:

@@ -7,6 +7,7 @@ import typer
 from orchestrator.cli.drain_progress import await_empty
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.gateway_remove import remove
+from orchestrator.cli.pool import ReasonOption
 from orchestrator.client.requests import ask_leader
 
 app = typer.Typer(
@@ -16,7 +17,6 @@ app = typer.Typer(
 )
 
 Gateway = Annotated[str, typer.Argument(metavar="GATEWAY", help="Name of the gateway.")]
-ReasonOption = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")]
 
 
 @app.command()

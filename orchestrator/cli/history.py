@@ -8,26 +8,25 @@ import typer
 
 from orchestrator.cli.egress import show_history
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
-from orchestrator.cli.fsm import read_dump, read_policy
+from orchestrator.cli.fsm import read_policy
 from orchestrator.cli.output import Format, structured, table
+from orchestrator.cli.status import OutputOption
+from orchestrator.client.history import WHOLE_HISTORY, whole_history
 from orchestrator.client.status import status_now
 from orchestrator.status.history import day, summaries
 from orchestrator.status.units import duration
 
 app = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
-NEWEST = 200
-"""History entries that etcd keeps per pool."""
 SHOWN = 20
 LONG_MS = 10_000
 """Shorter outages are shown in milliseconds."""
-OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")]
 
 
 @app.callback()
 def recent(
     ctx: typer.Context,
     newest: Annotated[
-        int, typer.Option("--newest", "-n", metavar="N", min=1, max=NEWEST, help="Number of lines.")
+        int, typer.Option("--newest", "-n", metavar="N", min=1, max=WHOLE_HISTORY, help="Number of lines.")
     ] = SHOWN,
     output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
@@ -92,9 +91,7 @@ OUTAGE = "outage_estimate"
 
 
 def _summaries(env: Environment, config: Path | None) -> list[dict[str, Any]]:
-    dump = read_dump(env, config, NEWEST)
-    if "machine" in dump:
-        raise CliError(Exit.UNREACHABLE, f"{dump['instead']}; only etcd has the history")
+    dump = whole_history(env, config)
     return summaries([*dump.get("deleted", ()), *dump["machines"]])
 
 
@@ -130,9 +127,7 @@ def check(
 
     if live == (file is not None):
         raise typer.BadParameter("give either a FILE or --live")
-    dump, where = (read_dump(environment(ctx), config, NEWEST), "etcd") if file is None else (_parsed(file), str(file))
-    if live and "machine" in dump:
-        raise CliError(Exit.UNREACHABLE, f"{dump['instead']}; only etcd has the history")
+    dump, where = (whole_history(environment(ctx), config), "etcd") if file is None else (_parsed(file), str(file))
     try:
         histories = history_check.read(dump)
     except ValidationError as error:
@@ -153,5 +148,5 @@ def _parsed(file: Path) -> Any:
     except OSError as error:
         raise CliError(Exit.BAD_INPUT, f"{file}: cannot be read: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
-        text = f"{file}: is no JSON ({error}); write it with `bgplb fsm dump -o json --history {NEWEST}`"
+        text = f"{file}: is no JSON ({error}); write it with `bgplb fsm dump -o json --history {WHOLE_HISTORY}`"
         raise CliError(Exit.BAD_INPUT, text) from error

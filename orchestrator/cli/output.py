@@ -8,6 +8,7 @@ from typing import Any
 
 import typer
 
+from orchestrator.status.document import RouteStatus
 from orchestrator.status.units import duration
 
 
@@ -119,6 +120,6 @@ def mark(word: str, colour: str, text: str, cure: str) -> None:
         print(f"{'':<8}-> {cure}", flush=True)
 
 
-def edge_texts(edges: dict[str, Any]) -> list[str]:
+def edge_texts(edges: dict[str, RouteStatus]) -> list[str]:
     """Format the state of a pool's route, as acknowledged by each edge, as "EDGE PHASE OWNER@EPOCH"."""
     return [f"{name} {edge['phase']} {edge['owner'] or '-'}@{edge['epoch']}" for name, edge in edges.items()]

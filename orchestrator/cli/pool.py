@@ -1,7 +1,4 @@
-"""`bgplb pool`: move, hold and release pools, accept the loss of a standby, and list their addresses.
-
-A hold pauses a pool's failover until it is released.
-"""
+"""`bgplb pool`: move, hold and release pools, accept the loss of a standby, and list their addresses."""
 
 from pathlib import Path
 from typing import Annotated, Any

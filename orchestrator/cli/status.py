@@ -3,15 +3,16 @@
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, SocketOption, environment
 from orchestrator.cli.output import Format, structured
 from orchestrator.client.status import status_now
+from orchestrator.status.document import Status
+from orchestrator.status.verdict import Word
 
-POLL_S = 0.05
 AGAIN_S = 1.0
 """Polling interval of --watch and --wait."""
 ANEW = "\x1b[H\x1b[2J"
@@ -56,11 +57,9 @@ def status(
       bgplb status -o json | jq '.pools[] | {name, state, owner}'
       bgplb status --socket /run/bgplb/orch-1.sock
     """
-    from orchestrator.status.verdict import Word
-
     env = environment(ctx)
 
-    def seen() -> dict[str, Any]:
+    def seen() -> Status:
         return status_now(env, pool, config, socket)
 
     if watch:
@@ -75,14 +74,12 @@ def status(
         raise typer.Exit(Exit.CHECK_FAILED if wait is None else Exit.TIMED_OUT)
 
 
-def when_well(env: Environment, seen: Callable[[], dict[str, Any]], wait_s: int) -> dict[str, Any]:
+def when_well(env: Environment, seen: Callable[[], Status], wait_s: int) -> Status:
     """Fetch the site's status with `seen` until its health is OK or `wait_s` has passed, and return the last status.
 
     Logs progress to stderr.
     """
     import asyncio
-
-    from orchestrator.status.verdict import Word
 
     until_s, last_message = env.clock.now() + wait_s, ""
     while True:
@@ -101,7 +98,7 @@ def when_well(env: Environment, seen: Callable[[], dict[str, Any]], wait_s: int)
         asyncio.run(env.clock.sleep(AGAIN_S))
 
 
-def _watch(env: Environment, seen: Callable[[], dict[str, Any]], *, wide: bool) -> None:
+def _watch(env: Environment, seen: Callable[[], Status], *, wide: bool) -> None:
     """Redraw the status until Ctrl-C. If stdout is not a terminal, print the verdict only when it changes."""
     import asyncio
 
@@ -117,10 +114,10 @@ def _watch(env: Environment, seen: Callable[[], dict[str, Any]], *, wide: bool) 
             except CliError as error:
                 if error.code != Exit.UNREACHABLE:
                     raise
-                found, now = {}, f"UNKNOWN: {error}"
+                found, now = None, f"UNKNOWN: {error}"
             if sys.stdout.isatty():
                 print(ANEW, end="")
-                if found:
+                if found is not None:
                     show(found, env.wall_ms(), wide=wide)
                 else:
                     print(now)

@@ -4,21 +4,29 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from fsm.listing import few
 from orchestrator.cli.output import age, ago, edge_texts, headline, table
 from orchestrator.cli.status_telemetry import UNKNOWN, show_traffic, show_tunnels
+from orchestrator.status.document import (
+    DaemonStatus,
+    EdgeStatus,
+    EgressStatus,
+    GatewayStatus,
+    MoveStatus,
+    OrchestratorStatus,
+    Status,
+    SupersededPlan,
+)
 from orchestrator.status.history import reason
 from orchestrator.status.units import duration
 from orchestrator.status.verdict import displayed_states, on_gateway
 
-Json = dict[str, Any]
 REASONS = 12
 """Maximum number of reasons shown, and of notes. `-o wide`, JSON and YAML show all."""
 
 
-def show(found: Json, now_ms: int, *, wide: bool) -> None:
+def show(found: Status, now_ms: int, *, wide: bool) -> None:
     """Print a status as tables. `now_ms` is the wall time, used to show ages."""
     _verdict(found, wide=wide)
     print()
@@ -27,7 +35,7 @@ def show(found: Json, now_ms: int, *, wide: bool) -> None:
     _gateways(found["gateways"], wide=wide)
     print()
     if wide:
-        edges = [[edge[key] for key in ("name", "agent", "bird", "highest_epoch")] for edge in found["edges"]]
+        edges = [[edge["name"], edge["agent"], edge["bird"], edge["highest_epoch"]] for edge in found["edges"]]
         table(["EDGE", "AGENT", "BIRD", "HIGHEST EPOCH"], edges, "no edges")
         print()
         show_tunnels(found["edges"])
@@ -35,12 +43,12 @@ def show(found: Json, now_ms: int, *, wide: bool) -> None:
     _members(found)
 
 
-def _verdict(found: Json, *, wide: bool) -> None:
+def _verdict(found: Status, *, wide: bool) -> None:
     verdict = found["verdict"]
     headline(verdict["word"], verdict["text"])
     _lines([found["instead"]] if "instead" in found else [])
     _lines(_capped(verdict["reasons"], wide=wide))
-    _lines(f"note: {note}" for note in _capped(verdict.get("notes", []), wide=wide))
+    _lines(f"note: {note}" for note in _capped(verdict["notes"], wide=wide))
 
 
 def _capped(texts: Sequence[str], *, wide: bool) -> Sequence[str]:
@@ -56,7 +64,7 @@ def _lines(texts: Iterable[str]) -> None:
         print(textwrap.fill(text, width, initial_indent="  ", subsequent_indent="    ") if width > 20 else f"  {text}")
 
 
-def _pools(found: Json, now_ms: int, *, wide: bool) -> None:
+def _pools(found: Status, now_ms: int, *, wide: bool) -> None:
     states, no_standby = displayed_states(found), UNKNOWN if on_gateway(found) else "none"
     columns = ["POOL", "STATE", "OWNER", "STANDBY", "LAST MOVE"]
     if wide:
@@ -64,7 +72,7 @@ def _pools(found: Json, now_ms: int, *, wide: bool) -> None:
         columns += ["FROM", "CAUSE", "SUPERSEDED PLAN"]
     rows = []
     for pool in found["pools"]:
-        row = [pool["name"], states[pool["name"]], pool["owner"], pool["standby"] or no_standby]
+        row: list[object] = [pool["name"], states[pool["name"]], pool["owner"], pool["standby"] or no_standby]
         if wide:
             row += [pool["epoch"], pool["prefixes"], edge_texts(pool["edges"])]
         row.append(move_text(pool["last_move"], now_ms))
@@ -76,26 +84,26 @@ def _pools(found: Json, now_ms: int, *, wide: bool) -> None:
     table(columns, rows, "no pools")
 
 
-def _gateways(gateways: Sequence[Json], *, wide: bool) -> None:
+def _gateways(gateways: Sequence[GatewayStatus], *, wide: bool) -> None:
     columns = ["GATEWAY", "READY", "AGENT", "SESSION", "PROBE", "CARRIES"]
     if wide:
         columns += ["GROUP", "HEALTH", "WHY NOT READY"]
     rows = []
     for gateway in gateways:
-        row = [gateway[key] for key in ("name", "ready", "agent", "session", "probe")]
-        row.append(gateway["carries"] if wide else _carried(gateway))
-        rows.append(row + ([gateway[key] for key in ("group", "judgement", "not_ready")] if wide else []))
+        row = [gateway["name"], gateway["ready"], gateway["agent"], gateway["session"], gateway["probe"]]
+        more = [gateway["carries"], gateway["group"], gateway["judgement"], gateway["not_ready"]]
+        rows.append([*row, *more] if wide else [*row, _carried(gateway)])
     table(columns, rows, "no gateways")
 
 
-def _carried(gateway: Json) -> str:
+def _carried(gateway: GatewayStatus) -> str:
     out = "drained" if gateway["drained"] else "shutting down" if gateway["leaving"] else ""
     names = gateway["carries"]
     carried = f"{len(names)} pools" if len(names) > 2 else ", ".join(names)
     return ", ".join(filter(None, (out, carried)))
 
 
-def _members(found: Json) -> None:
+def _members(found: Status) -> None:
     """Print a status line each for orchestrators, etcd members, edges, certificates, egress and the data's age."""
     if "orchestrators" in found:
         leader = f"leader {found['leader']['name']}" if found["leader"] else "no leader"
@@ -107,19 +115,19 @@ def _members(found: Json) -> None:
     if "machine" not in found:
         _count("edges", found["edges"], "")
         _certificates(found.get("agents", []))
-        _tenants(found.get("tenants", {}))
+        _tenants(found.get("tenants"))
         store = found["store"]
         print(f"{'store':<15}revision {store['revision']}, seen {age(store['age_ms'])} ago")
 
 
-def _tenants(tenants: Json) -> None:
+def _tenants(tenants: EgressStatus | None) -> None:
     """Print how many egress policies are active, if any exist."""
-    if count := tenants.get("policies", 0):
+    if tenants and (count := tenants["policies"]):
         out = tenants.get("served", count - len(tenants["no_way_out"]) - len(tenants["no_node"]))
         print(f"{'egress':<15}{out} of {count} policies active")
 
 
-def _certificates(agents: Sequence[Json]) -> None:
+def _certificates(agents: Sequence[DaemonStatus]) -> None:
     """Print the earliest expiry of the daemons' etcd certificates."""
     ends = [(agent["certificate_ends"], agent["name"]) for agent in agents if agent["certificate_ends"]]
     if ends:
@@ -127,14 +135,14 @@ def _certificates(agents: Sequence[Json]) -> None:
         print(f"{'certificates':<15}next expiry {first[:10]} ({name})")
 
 
-def _count(what: str, agents: Sequence[Json], more: str) -> None:
+def _count(what: str, agents: Sequence[OrchestratorStatus | EdgeStatus], more: str) -> None:
     silent = [agent["name"] for agent in agents if agent["agent"] != "fresh"]
     notes = [f"{few(silent)} not reporting"] if silent else []
     rest = "".join(f"; {text}" for text in [*notes, *filter(None, [more])])
     print(f"{what:<15}{len(agents) - len(silent)} of {len(agents)}{rest}")
 
 
-def move_text(move: Json | None, now_ms: int) -> str:
+def move_text(move: MoveStatus | None, now_ms: int) -> str:
     """Format a pool's last move for the status table: how long ago it began, and the estimated outage."""
     if not move:
         return ""
@@ -142,11 +150,8 @@ def move_text(move: Json | None, now_ms: int) -> str:
     return f"{when}, outage ~{duration(move['outage_estimate_ms'])}" if "outage_estimate_ms" in move else when
 
 
-def plan_text(plan: Json | None) -> str:
-    """Format an outdated failover as "EPOCH for GATEWAY by EDGE, superseded by EPOCH"; empty if `plan` is None.
-
-    `plan` is a prepared failover that an edge carried out after the leader had issued a higher fencing epoch.
-    """
+def plan_text(plan: SupersededPlan | None) -> str:
+    """Format an outdated failover as "EPOCH for GATEWAY by EDGE, superseded by EPOCH"; empty if `plan` is None."""
     if not plan:
         return ""
     return f"{plan['epoch']} for {plan['target']} by {plan['edge']}, superseded by {plan['by_epoch']}"

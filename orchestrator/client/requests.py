@@ -5,6 +5,7 @@ from pathlib import Path
 
 from fsm.listing import few
 from fsm.records import EdgeGatewaySpec, Request
+from fsm.types import GATEWAY_VERBS, POOL_VERBS
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
@@ -49,16 +50,16 @@ def ask_leader(
 
 async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target: str | None) -> None:
     """Raise BgplbError if an operator request names a pool or gateway that is not in etcd. Needs no leader."""
-    if verb.startswith("egress-"):
+    if verb not in (*POOL_VERBS, *GATEWAY_VERBS):
         return  # validated by the leader
     gateways: set[str] = set()
     for kv in (await store.list(f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/")).items:
         gateways |= set(decode(kv.value, EdgeGatewaySpec, kv.key).gateways)
     pools_prefix = f"{keys.specs_prefix}{POOL_KIND}/"
     pools = {kv.key.removeprefix(pools_prefix) for kv in (await store.list(pools_prefix)).items}
-    if verb.startswith("gateway-"):
+    if verb in GATEWAY_VERBS:
         _require_known(subject, gateways, "gateway")
-    elif verb in ("drain", "move", "hold", "release", "accept"):
+    else:
         _require_known(subject, pools, "pool")
     if target is not None:
         _require_known(target, gateways, "gateway")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fsm.listing import few
 from orchestrator.client.environment import Environment, ask_socket, default_file, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.status.document import SCHEMA
 from orchestrator.status.verdict import OLD_MS
 
 if TYPE_CHECKING:
@@ -15,8 +16,6 @@ if TYPE_CHECKING:
     from orchestrator.store.port import Store
 
 Json = dict[str, Any]
-SCHEMA = 1
-"""Copy of `orchestrator.status.view.SCHEMA`. Importing that module takes longer than querying a socket."""
 CURRENT_MS = 1000
 """Maximum age of an orchestrator's cache for it to replace a direct etcd read, which takes about 300 ms."""
 PATIENCE_S = 2.0

@@ -1,5 +1,6 @@
 """Reads a site's status from the best available source."""
 
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -7,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import look, require_readable
-from orchestrator.status.verdict import verdict
+from orchestrator.status.document import PoolStatus, RawStatus, Status
+from orchestrator.status.legacy import upgraded
+from orchestrator.status.verdict import with_verdict
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
@@ -17,23 +20,38 @@ if TYPE_CHECKING:
 POLL_S = 0.05
 
 
-def status_now(env: Environment, pool: str | None, config: Path | None, socket: Path | None) -> dict[str, Any]:
+def status_now(env: Environment, pool: str | None, config: Path | None, socket: Path | None) -> Status:
     """Fetch the site's status from etcd or a daemon, and add its overall health as `verdict`. Raises BgplbError."""
     found = look(env, config, socket, {"cmd": "status"}, partial(_read, env), prefer_cache=True)
+    status = upgraded(require_readable(found, pool))
     if pool is not None:
-        _filter_to_pool(require_readable(found, pool), pool)
-    found["verdict"] = verdict(found)
-    return found
+        _filter_to_pool(status, pool)
+    return with_verdict(status)
 
 
-def _filter_to_pool(found: dict[str, Any], name: str) -> None:
+def wait_for_pool(
+    env: Environment, config: Path | None, name: str, done: Callable[[PoolStatus], bool], what: str, timeout_s: float
+) -> PoolStatus:
+    """Poll until a pool's status satisfies `done`, and return it. On timeout, raises BgplbError naming `what`."""
+    import asyncio
+
+    until_s = env.clock.now() + timeout_s
+    while not done(pool := status_now(env, name, config, None)["pools"][0]):
+        if env.clock.now() > until_s:
+            now = f"it is {pool['state']} at {pool['owner']}, standby {pool['standby'] or 'none'}"
+            raise BgplbError(ExitCode.TIMED_OUT, f"pool {name}: {what} took over {timeout_s:.0f} s; {now}")
+        asyncio.run(env.clock.sleep(POLL_S))
+    return pool
+
+
+def _filter_to_pool(found: RawStatus, name: str) -> None:
     """Filter the status in place to one pool and its edges and gateways. Raises BgplbError for an unknown pool."""
     pools = [pool for pool in found["pools"] if pool["name"] == name]
     if not pools:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no pool '{name}'; 'bgplb status' lists all")
     found["pools"] = pools
-    for kind in ("gateways", "edges"):
-        found[kind] = [one for one in found[kind] if one["group"] == pools[0]["group"]]
+    found["gateways"] = [each for each in found["gateways"] if each["group"] == pools[0]["group"]]
+    found["edges"] = [each for each in found["edges"] if each["group"] == pools[0]["group"]]
 
 
 async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str, Any]:
@@ -59,7 +77,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
         items |= {kv.key: kv for kv in snapshot.items}
     age_ms = round((env.clock.now() - began) * 1000)
     items |= await _await_heartbeats(env, store, keys, earlier)
-    return view.status(items, keys, view.known_from(earlier, items, keys), revision=revision, age_ms=age_ms)
+    return {**view.status(items, keys, view.known_from(earlier, items, keys), revision=revision, age_ms=age_ms)}
 
 
 async def _list(store: "Store", prefix: str) -> "dict[str, KeyValue]":

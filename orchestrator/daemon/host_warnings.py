@@ -6,7 +6,7 @@ but no current reading, and a warning ends only well below the level at which it
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -45,7 +45,10 @@ class HostMonitor:
         etcd_status: Callable[[], Awaitable[Status]] | None = None,
         *,
         forwards: bool = True,
+        ignored: Collection[Path | None] = (),
     ) -> None:
+        self._ignored = ignored
+        """Certificates that are not checked."""
         self._config, self._wall_ms, self._etcd_status, self._forwards = config, wall_ms, etcd_status, forwards
         self._etc = config.etcd.cert.parent if config.etcd.cert is not None else None
         self._levels: dict[str, int] = {}
@@ -94,7 +97,7 @@ class HostMonitor:
         paths = {path for path in (etcd.ca, etcd.cert) if path is not None}
         if self._etc is not None and self._has("joined.json"):
             paths.update(self._etc.glob("*.pem"))
-        for path in sorted(paths):
+        for path in sorted(paths.difference(self._ignored)):
             with suppress(OSError, ValueError):  # connecting reports an unusable file
                 yield from self._expiry(path)
 

@@ -9,7 +9,6 @@ import json
 import tarfile
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
-from typing import Any
 
 from dataplane.errors import KernelError
 from dataplane.host.programs import Program, run
@@ -29,7 +28,6 @@ ASKED: Mapping[str, tuple[Program, tuple[str, ...]]] = {
 """Commands that dump kernel state, by file name in the bundle. Only bgplb's own nftables table is included."""
 LINES = "5000"
 """Journal lines per daemon: several hours, or a day on a quiet system."""
-Json = dict[str, Any]
 
 
 async def machine_files(configurations: Mapping[str, Config]) -> AsyncIterator[tuple[str, str]]:
@@ -60,6 +58,6 @@ def archive(name: str, files: Mapping[str, str], now_s: int) -> bytes:
     return packed.getvalue()
 
 
-def as_json(found: Json | list[Json]) -> str:
+def as_json(found: object) -> str:
     """Serialise a document as indented JSON."""
     return json.dumps(found, indent=2, ensure_ascii=False) + "\n"

@@ -32,13 +32,13 @@ async def check_headroom(
     """
     store = open_store(config.etcd, clock) if open_store is not None else None
     try:
-        monitor = HostMonitor(config, wall_ms, store.status if store else None, forwards=isinstance(config, Agent))
-        warnings = await monitor.check()
+        login = config.etcd.ca, config.etcd.cert  # checked with the log-in
+        status, forwards = store.status if store else None, isinstance(config, Agent)
+        warnings = await HostMonitor(config, wall_ms, status, forwards=forwards, ignored=login).check()
     finally:
         if store is not None:
             await store.close()
-    checked = [f" {path} " for path in (config.etcd.ca, config.etcd.cert)]  # with the log-in
-    return [warn(each.kind, each.detail, each.fix) for each in warnings if not any(p in each.detail for p in checked)]
+    return [warn(each.kind, each.detail, each.fix) for each in warnings]
 
 
 def check_conflicts(config: Agent) -> list[Finding]:

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any
 
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
@@ -13,7 +12,9 @@ from orchestrator.daemon.clock import wall_ms
 from orchestrator.daemon.process import VERSION
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.doctor.network import path_faults, tunnel_advice
-from orchestrator.status.host_warnings import warning_text
+from orchestrator.status.document import RawStatus, ReasonCode
+from orchestrator.status.legacy import upgraded
+from orchestrator.status.verdict import problem_reasons
 
 CURES = {
     "tunnel-known": "check that an EdgeGateway selects this gateway, and that 'bgplb status' on the edge lists it",
@@ -60,12 +61,13 @@ async def check_daemon(role: str, config: Root) -> list[Finding]:
     path = config.agent_socket if isinstance(config, Agent) else config.admin_socket
     unit = f"bgplb-{role}"
     try:
-        version, status = [await asyncio.to_thread(ask, path, {"cmd": about}) for about in ("version", "status")]
+        version, received = [await asyncio.to_thread(ask, path, {"cmd": about}) for about in ("version", "status")]
     except (AdminError, CommandRefused) as error:
         return [fail(role, str(error), f"systemctl enable --now {unit}; journalctl -u {unit} shows why it exited")]
     try:
-        found, running = [*_problems(role, status), *_gateway(role, status), *_edge(role, status)], version["version"]
-        found += [*path_faults(status), *await _tunnels(role, status)]
+        status, running = upgraded(received), version["version"]
+        found = [*_problems(role, status), *_gateway(role, status), *_edge(role, status), *path_faults(status)]
+        found += await _tunnels(role, status)
     except (KeyError, TypeError, AttributeError):  # another version's response format
         found, running = [], "another version"
     if running != VERSION:
@@ -74,25 +76,22 @@ async def check_daemon(role: str, config: Root) -> list[Finding]:
     return [ok(role, f"{config.name} is running"), *found]
 
 
-def _problems(role: str, status: Any) -> Iterator[Finding]:
-    warnings = {warning_text(each) for each in status.get("warnings", ())}  # doctor checks the host itself
-    for problem in (each for each in status.get("problems", []) if each not in warnings):
-        yield fail(role, problem, f"journalctl -u bgplb-{role} shows more")
+def _problems(role: str, status: RawStatus) -> Iterator[Finding]:
+    for reason in problem_reasons(status):
+        if reason.code != ReasonCode.HOST_WARNING:  # doctor checks the host itself
+            yield fail(role, reason.text, f"journalctl -u bgplb-{role} shows more")
 
 
-def _gateway(role: str, status: Any) -> Iterator[Finding]:
+def _gateway(role: str, status: RawStatus) -> Iterator[Finding]:
     """Yield a finding, with a suggested fix, for each failed readiness check in a node agent's status."""
     if role != "node-agent":
         return
-    for text in (text for gateway in status["gateways"] for text in gateway["not_ready"]):
-        yield fail(
-            "gateway",
-            text,
-            CURES.get(text.partition(":")[0], "the agent is still checking: run this again in a moment"),
-        )
+    for gateway in status["gateways"]:
+        for code, text in zip(gateway["not_ready_codes"], gateway["not_ready"], strict=True):
+            yield fail("gateway", text, CURES.get(code, "the agent is still checking: run this again in a moment"))
 
 
-def _edge(role: str, status: Any) -> Iterator[Finding]:
+def _edge(role: str, status: RawStatus) -> Iterator[Finding]:
     """Check in an edge agent's status that the kernel routes every pool to the gateway that owns it."""
     if role != "edge-agent":
         return
@@ -105,14 +104,14 @@ def _edge(role: str, status: Any) -> Iterator[Finding]:
         yield ok("routes", f"{len(pools)} of {len(pools)} pools routed to their owner")
 
 
-async def _tunnels(role: str, status: Any) -> list[Finding]:
+async def _tunnels(role: str, status: RawStatus) -> list[Finding]:
     """Return a warning with a fix for each unusable gateway in an edge agent's status; none for other roles."""
     found = []
     for gateway in status["gateways"] if role == "edge-agent" else ():
         name, up = gateway["name"], gateway["session"] == "up"
         if up and not gateway["not_ready"]:
             continue
-        if up or gateway.get("probe") == "passing":
+        if up or gateway["probe"] == "passing":
             fix = f"the tunnel works: run 'bgplb doctor' on {name}"
         else:
             fix = await tunnel_advice(name, wall_ms() / 1000)

@@ -58,8 +58,7 @@ def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
         with as_daemon(role, etcd):
             pass
     except SecretFileError as error:
-        what, _, fix = str(error.strerror).partition(": ")
-        yield fail("log-in", f"{error.filename}: {what}", fix or "recreate the file")
+        yield fail("log-in", f"{error.filename}: {error.why}", error.fix or "recreate the file")
         return
     except PermissionError as error:
         yield skipped("log-in", f"{error.filename}: only {role} or root may read it", "run this as root")

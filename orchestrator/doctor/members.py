@@ -3,18 +3,16 @@
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 from fsm.listing import few
 from orchestrator.doctor.files import SOON_DAYS
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 from orchestrator.doctor.network import path_faults
-from orchestrator.status.host_warnings import warning_text
+from orchestrator.status.document import DaemonStatus, ReasonCode, Status
 from orchestrator.status.units import count
-from orchestrator.status.verdict import Layer, Reason, ranked_reasons
+from orchestrator.status.verdict import Layer, Reason, pool_notes, ranked_reasons
 from orchestrator.store.election import ROLE
 
-Json = dict[str, Any]
 UNITS = {ROLE: "bgplb-orchestrator", "edge": "bgplb-edge-agent", "node": "bgplb-node-agent"}
 UNPROVEN = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
 RENEW = "bgplb pki renew; copy the new files to that host, no restart needed"
@@ -30,7 +28,7 @@ CONDITION_FIXES = {
     "OrderAwaited": "bgplb pool move POOL --to GATEWAY --reason TEXT",
     "OwnerUnfit": "repair the owner, or let the pool fail over: bgplb pool release POOL --reason TEXT",
     "Damped": "'bgplb history' shows why it moved",
-    "held": "bgplb pool release POOL --reason TEXT",
+    ReasonCode.POOL_HELD: "bgplb pool release POOL --reason TEXT",
 }
 LAYER_FIXES = {
     Layer.CONFIGURATION: "correct what the message names; on a host that it names, 'bgplb doctor' says more",
@@ -43,28 +41,29 @@ LAYER_FIXES = {
 }
 
 
-def check_others(found: Json, now_ms: int) -> Iterator[Finding]:
+def check_others(found: Status, now_ms: int) -> Iterator[Finding]:
     """Yield site-wide findings from the status JSON: overall health, daemons, versions, manifests and tunnel MTU."""
     verdict = found["verdict"]
     if verdict["word"] == "OK":
         yield ok("pools", verdict["text"])
-    faults = list(path_faults(found))
-    yield from faults
-    shown = {f"{fault.part}: {fault.text}" for fault in faults}
+    yield from path_faults(found)
     for each in found.get("warnings", ()):
-        shown.add(warning_text(each))
         yield (fail if each["urgent"] else warn)(each["host"], each["detail"], each["fix"])
     for reason in ranked_reasons(found) if verdict["reasons"] else ():
-        if reason.text not in shown:
+        if reason.code not in (ReasonCode.PATH_FAULT, ReasonCode.HOST_WARNING):  # listed above, with their own fixes
             yield fail("status", reason.text, _fix(reason))
-    yield from (ok("note", note) for note in verdict.get("notes", ()) if note not in shown)
+    yield from (ok("note", note) for note in pool_notes(found))
     agents = found.get("agents", [])  # absent in the status of older daemons
     for agent in agents:
         yield from _agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))
     yield from _versions(agents)
     yield from _manifests([agent for agent in agents if agent["role"] == ROLE], (found["leader"] or {}).get("name"))
     for edge in found["edges"]:
-        small = [name for name, seen in edge["gateways"].items() if _loses_large(seen)]
+        small = [
+            name
+            for name, seen in edge["gateways"].items()
+            if (seen["probe"], seen["full_size"]) == ("passing", "failing")
+        ]
         if small:
             text = f"large packets from {edge['name']} to {few(small)} are lost, small ones arrive"
             yield warn("mtu", text, _mtu_fix(edge.get("mtu")))
@@ -72,8 +71,8 @@ def check_others(found: Json, now_ms: int) -> Iterator[Finding]:
 
 def _fix(reason: Reason) -> str:
     """Return what to do about one reason of the verdict."""
-    if reason.condition in CONDITION_FIXES:
-        return CONDITION_FIXES[reason.condition]
+    if reason.code in CONDITION_FIXES:
+        return CONDITION_FIXES[reason.code]
     if reason.layer is Layer.DEAD_GATEWAY:
         return (
             f"check the power and uplink of {reason.host}, then run 'bgplb doctor' there; "
@@ -92,7 +91,7 @@ def _mtu_fix(mtu: int | None) -> str:
     )
 
 
-def _agent(agent: Json, now: datetime) -> Iterator[Finding]:
+def _agent(agent: DaemonStatus, now: datetime) -> Iterator[Finding]:
     """Check that a daemon is reporting and that its certificate is not about to expire."""
     where, unit = f"{agent['role']} {agent['name']}", UNITS.get(agent["role"], "bgplb")
     if agent["agent"] != "fresh":
@@ -103,8 +102,7 @@ def _agent(agent: Json, now: datetime) -> Iterator[Finding]:
         )
         return
     ends = agent["certificate_ends"]
-    left = datetime.fromisoformat(ends) - now if ends else None
-    if left is None or left > timedelta(days=SOON_DAYS):
+    if not ends or (left := datetime.fromisoformat(ends) - now) > timedelta(days=SOON_DAYS):
         until = f", certificate valid until {ends[:10]}" if ends else ""
         yield ok(where, f"version {agent['version']}{until}")
     elif left > timedelta(0):
@@ -113,7 +111,7 @@ def _agent(agent: Json, now: datetime) -> Iterator[Finding]:
         yield fail(where, f"its certificate expired on {ends[:10]}: it cannot reconnect to etcd", RENEW)
 
 
-def _versions(agents: list[Json]) -> Iterator[Finding]:
+def _versions(agents: list[DaemonStatus]) -> Iterator[Finding]:
     """Yield a warning for each bgplb version other than the daemons' most common one (an unfinished upgrade)."""
     versions = Counter(agent["version"] for agent in agents)
     for version in sorted(versions.keys() - {most for most, _ in versions.most_common(1)}):
@@ -122,7 +120,7 @@ def _versions(agents: list[Json]) -> Iterator[Finding]:
         yield warn("versions", text, "finish the upgrade: docs/operations.md")
 
 
-def _manifests(orchestrators: list[Json], leader: str | None) -> Iterator[Finding]:
+def _manifests(orchestrators: list[DaemonStatus], leader: str | None) -> Iterator[Finding]:
     """Check that all orchestrators have the leader's manifests. Yields nothing in Kubernetes mode."""
     digests = {one["name"]: one["manifests"] for one in orchestrators if one["agent"] == "fresh"}
     if not any(digests.values()):
@@ -138,7 +136,3 @@ def _manifests(orchestrators: list[Json], leader: str | None) -> Iterator[Findin
         yield fail("manifests", text, "copy the right folder to all orchestrators")
     elif not invalid:
         yield ok("manifests", f"identical on {len(digests)} of {len(digests)} orchestrators")
-
-
-def _loses_large(seen: Json) -> bool:
-    return bool(seen["probe"] == "passing" and seen["full_size"] == "failing")

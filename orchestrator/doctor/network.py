@@ -4,7 +4,6 @@ import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 from dataplane.errors import DataplaneError
@@ -25,6 +24,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Agent, Etcd
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, fail, skipped, warn
+from orchestrator.status.document import RawStatus
 
 ETCD_PEER_PORT = 2380
 HANDSHAKE_VALID_S = 180
@@ -32,10 +32,10 @@ HANDSHAKE_VALID_S = 180
 NETWORKD_SETTINGS = ("ManageForeignRoutes", "ManageForeignRoutingPolicyRules")
 
 
-def path_faults(status: Any) -> Iterator[Finding]:
+def path_faults(status: RawStatus) -> Iterator[Finding]:
     """Yield a finding, with its fix, for each packet forwarding fault of an edge or gateway in the status JSON."""
-    for role in ("edge", "gateway"):
-        for host in status.get(f"{role}s", ()):
+    for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):
+        for host in hosts:
             for fault in host.get("faults", ()):
                 yield fail(f"{role} {host['name']}", fault["detail"], fault["fix"] or "see docs/firewall.md")
 

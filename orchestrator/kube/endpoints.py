@@ -113,7 +113,7 @@ class Endpoints:
     def problem(self) -> str:
         """Why the slices cannot be read; empty if they can."""
         trouble = "" if self.followed.absent else self.followed.trouble
-        return NOT_PERMITTED if trouble.startswith("403 ") else trouble
+        return NOT_PERMITTED if trouble and self.followed.forbidden else trouble
 
     def of(self, service: Key) -> Iterator[Endpoint]:
         """Yield the serving endpoints of the Service (namespace, name)."""

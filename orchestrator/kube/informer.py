@@ -143,6 +143,8 @@ class Followed(Generic[T]):
         """Whether the server does not know the kind."""
         self.trouble = ""
         """The current list or watch error; empty if there is none."""
+        self.forbidden = False
+        """Whether that error is a missing permission."""
         self.lists = 0
         self._listed_s = float("-inf")
         self._version = ""
@@ -162,7 +164,7 @@ class Followed(Generic[T]):
             try:
                 if not self._version:
                     await self.read()
-                self.trouble, wait_s = "", 0.0
+                self.trouble, self.forbidden, wait_s = "", False, 0.0
                 await self._watch()
                 await self._clock.sleep(FIRST_WAIT_S)  # avoid a busy loop if the server closes watches at once
             except ApiError as error:
@@ -171,7 +173,7 @@ class Followed(Generic[T]):
                 if error.code == 404:
                     self.absent = True  # only a successful list clears this; an outage does not
                     await self._replace_cache({}, "")
-                self.trouble = str(error)
+                self.trouble, self.forbidden = str(error), error.code == 403
                 wait_s = min(max(wait_s * 2, FIRST_WAIT_S), LONGEST_WAIT_S)
                 await self._clock.sleep(ABSENT_WAIT_S if error.code == 404 else max(wait_s, error.retry_after_s))
 

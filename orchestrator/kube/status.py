@@ -12,7 +12,7 @@ from fsm.places import DesiredPlace
 from fsm.records import EdgeGatewaySpec, GatewayWitness, LabelRequirement, PoolRecord, PoolSpec, Tunnel
 from fsm.redundancy import lost_node
 from fsm.served import availability_of
-from fsm.types import INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, PoolState, Probe, Session
+from fsm.types import INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, NotReady, PoolState, Probe, Session
 from fsm.witness import GatewayView, view_gateway
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.address_ranges import given_out, held_out, left
@@ -167,8 +167,12 @@ def peer(known: Knowledge, group: EdgeGatewaySpec, seen: GatewayView, shown: Seq
             "bgp": SESSIONS[Session(observed.session)],
         }
         edges.append(entry | ({"address": tunnel.gateway_ipv4} if tunnel is not None else {}))
-    lasting = [why for why in seen.not_ready if not why.startswith("probes ")] if not seen.usable else []
-    lasting = [why + seen.drained_why if why == "drained" else why for why in lasting]
+    reasons = () if seen.usable else zip(seen.not_ready_codes, seen.not_ready, strict=True)
+    lasting = [
+        why + seen.drained_why if code is NotReady.DRAINED else why
+        for code, why in reasons
+        if code is not NotReady.PROBES_SETTLING
+    ]
     text = "; ".join(lasting) or ("ready to take a pool" if seen.usable else f"health: {seen.judgement}")
     reason = "Drained" if seen.drained else str(seen.judgement).capitalize()
     status: Json = {"edges": edges, "conditions": [condition("Ready", seen.usable, reason, text)]}

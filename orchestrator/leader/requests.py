@@ -13,7 +13,7 @@ from fsm.policy.table import PolicyEvent, PolicyState, Trigger
 from fsm.pool_view import PoolView
 from fsm.records import GatewayDrain, PoolRecord, Request, Silence
 from fsm.redundancy import lost_node, lost_on
-from fsm.types import MANUAL, PoolState, Probe
+from fsm.types import MANUAL, POOL_VERBS, PoolState, Probe
 from orchestrator.leader import egress
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.keys import DRAIN_KIND
@@ -56,7 +56,7 @@ def decide(request: Request, known: Knowledge, views: Mapping[MachineId, PoolVie
         return _reassign(request, known)
     if request.verb == "egress-forget":
         return _forget(request, known)
-    if request.verb not in ("drain", "move", "hold", "release", "accept"):
+    if request.verb not in POOL_VERBS:
         return refuse(f"unknown request {request.verb!r}")
     record, view = known.pools.get(request.subject), views.get(MachineId("pool", request.subject))
     if record is None or view is None:

@@ -2,13 +2,11 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from fsm.service import SERVICE_DEGRADED
 from fsm.types import PoolState
+from orchestrator.status.document import Status
 from orchestrator.status.verdict import OLD_MS, Word, lost_pools, trouble
-
-Json = dict[str, Any]
 
 SETTLE_S = 4.0
 """How long a new state must last. Anything shorter is part of a move, a restart or a glitch."""
@@ -56,18 +54,21 @@ class Observation:
     """A snapshot with the status JSON (including `verdict`) that explains it."""
 
     snapshot: Snapshot
-    status: Json
+    status: Status
     at_ms: int
 
 
-def observe(status: Json, reported: Snapshot, at_ms: int) -> Observation:
+def observe(status: Status, reported: Snapshot, at_ms: int) -> Observation:
     """Reduce the status JSON to a snapshot. Stale data shows nothing new, so it keeps the facts last `reported`."""
     word = status["verdict"]["word"]
     if not 0 <= status["store"]["age_ms"] <= OLD_MS:
         return Observation(replace(reported, verdict=word, store_down=True), status, at_ms)
-    pools = (pool for pool in status["pools"] if pool["owner"] and pool["state"] != PoolState.TERMINATING)
     failed = () if word == Word.OK else sorted({each["name"] for each in status["gateways"] if trouble(each)})
-    owners = {pool["name"]: pool["owner"] for pool in pools}
+    owners = {
+        pool["name"]: pool["owner"]
+        for pool in status["pools"]
+        if pool["owner"] and pool["state"] != PoolState.TERMINATING
+    }
     return Observation(Snapshot(word, owners, tuple(sorted(lost_pools(status))), tuple(failed)), status, at_ms)
 
 

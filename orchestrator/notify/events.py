@@ -9,6 +9,7 @@ from fsm.listing import few
 from fsm.wording import shown
 from orchestrator.daemon.clock import iso
 from orchestrator.notify.changes import Observation, Snapshot
+from orchestrator.status.document import MoveStatus
 from orchestrator.status.history import reason
 from orchestrator.status.units import count, duration
 from orchestrator.status.verdict import Word
@@ -81,7 +82,7 @@ def describe(seen: Observation, before: Snapshot, id_: str, orchestrator: str, h
     )
 
 
-def _cause(last_move: dict[str, Any]) -> str:
+def _cause(last_move: MoveStatus) -> str:
     return shown(reason(last_move.get("cause", "cause unknown"), last_move.get("evidence", {})))
 
 

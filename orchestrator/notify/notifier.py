@@ -22,10 +22,9 @@ from orchestrator.notify.changes import FLAP_WINDOW_MS, SETTLE_S, Debouncer, Obs
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, Transport
 from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.state import Delivery, Queued, SharedState
+from orchestrator.status.document import Status
 from orchestrator.status.verdict import Word
 from orchestrator.store.secret_files import read_secret
-
-Json = dict[str, Any]
 
 TICK_S = 1.0
 POOLS_PER_TICK = 100
@@ -53,7 +52,7 @@ class Site(Protocol):
     def store_is_current(self) -> bool:
         """Whether etcd answers and is the store that this orchestrator accepts."""
 
-    async def assessed(self) -> Json:
+    async def assessed(self) -> Status:
         """Return the status JSON, with `verdict`."""
 
 
@@ -247,7 +246,7 @@ class Notifier:
 
     # Admin socket handlers
 
-    def report(self) -> Json:
+    def report(self) -> dict[str, Any]:
         """Return each receiver's delivery status, for `bgplb notify list` and `bgplb doctor`."""
         self._reload()
         state, rows = self._state.value, []

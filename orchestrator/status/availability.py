@@ -1,11 +1,8 @@
-"""Derives whether each pool is served from the agents' reports, so that status is correct without a leader.
-
-A pool's owner is the gateway that serves its addresses.
-"""
+"""Derives whether each pool is served from the agents' reports, so that status is correct without a leader."""
 
 from collections.abc import Mapping
-from dataclasses import asdict
-from typing import Any
+
+from msgspec import to_builtins
 
 from fsm.availability import for_pool, kubernetes_conditions, path_conditions
 from fsm.desired import NODE
@@ -18,6 +15,7 @@ from fsm.shared_ports import SERVICE_REFUSED
 from fsm.split import SPLIT, split_conditions
 from fsm.types import SERVICE_ABSENT, UNSERVED_CONDITIONS, Heartbeat, Probe
 from fsm.witness import GatewayView, World, view_gateway
+from orchestrator.status.document import PoolHealth
 from orchestrator.status.verdict import UNCHECKED
 from orchestrator.store.cache import Knowledge
 
@@ -31,7 +29,7 @@ class Availability:
         self._known, self._world = known, world
         self._views: dict[tuple[str, Needs], dict[str, GatewayView]] = {}
 
-    def of_pool(self, record: PoolRecord) -> dict[str, Any]:
+    def of_pool(self, record: PoolRecord) -> PoolHealth:
         """Return a pool's conditions and its serving gateway's health as status JSON, from the agents' reports.
 
         `owner_judgement` is that gateway's health for the features this pool needs. `observed` is False if neither an
@@ -42,7 +40,7 @@ class Availability:
         spec = self._known.pool_specs().get(record.name)
         group = self._known.groups().get(spec.gateway_ref) if spec is not None else None
         if spec is None or group is None or record.owner is None or record.owner not in group.gateways:
-            return {"owner_judgement": None, "observed": True}
+            return {"conditions": to_builtins(list(record.conditions)), "owner_judgement": None, "observed": True}
         reports = self._known.said_by_gateways(record.id, group.gateways) if spec.checked else {}
         _, gateways = gateways_for(
             needs_of(spec), lambda needs: for_pool(self._gateways(group, needs), spec, reports), record.owner
@@ -56,21 +54,21 @@ class Availability:
             *split_conditions(record, spec, self._known.said_by_edges(record.id, edges)),
             *(each for each in record.conditions if each.type not in _DERIVED),
         ]
-        found: dict[str, Any] = {
-            "conditions": [asdict(condition) for condition in conditions],
+        found: PoolHealth = {
+            "conditions": to_builtins(conditions),
             "owner_judgement": str(owner.judgement),
             "observed": bool(owner.by_edge) or owner.heard,
         }
         if spec.session_addresses:
             found["session_addresses"] = list(spec.session_addresses)
         if spec.health_check is not None:
-            found["health_check_spec"] = asdict(spec.health_check)
+            found["health_check_spec"] = to_builtins(spec.health_check)
         if owner.service:
             unchecked = spec.check_disabled and owner.service == Probe.PASSING
             found["health_check"] = UNCHECKED if unchecked else str(owner.service)
             found["service_expected_on"] = list(expected_on(record, spec, gateways))
             found["service_lost_on"] = list(lost_on(record, spec, gateways))
-        if (host := self._service_host(spec, gateways)) not in (None, record.owner):
+        if (host := self._service_host(spec, gateways)) and host != record.owner:
             found["client_address_needs"] = host
         return found
 

@@ -10,6 +10,7 @@ from fsm.policy.table import CONFIRMED, SERVED
 from fsm.policy.view import PolicyView, display_name
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PolicyTransition, PoolRecord, PoolSpec
 from orchestrator.daemon.clock import iso
+from orchestrator.status.document import EgressStatus, PolicyGroup
 from orchestrator.status.records import Reader
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.egress import policy_view
@@ -85,15 +86,11 @@ def policy_states(known: Knowledge) -> Counter[str]:
     return Counter(current(policy, view)[0] for policy in known.egress_policies().values())
 
 
-def summary(known: Knowledge) -> Json:
-    """Summarise the egress policies for the `tenants` section of `bgplb status`.
-
-    Its `unconfirmed` field groups the policies that are not confirmed to work by state, each group with the status
-    message of its first policy.
-    """
+def summary(known: Knowledge) -> EgressStatus:
+    """Summarise the egress policies for the `tenants` section of `bgplb status`."""
     policies = {display_name(name): policy for name, policy in sorted(known.egress_policies().items())}
     view, served = policy_view(known), 0
-    unconfirmed: dict[str, Json] = {}
+    unconfirmed: dict[str, PolicyGroup] = {}
     for name, policy in policies.items():
         state, message = current(policy, view)
         served += state in SERVED

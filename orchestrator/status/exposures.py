@@ -1,14 +1,12 @@
 """Lists where each forwarded port leads, for the live page."""
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 from fsm.records.forwarding import socket_text
+from orchestrator.status.document import ForwardStatus, PortRuleStatus, RawStatus
 
-Json = dict[str, Any]
 
-
-def exposures(status: Json) -> list[Json]:
+def exposures(status: RawStatus) -> list[dict[str, str]]:
     """Return the `public` address and ports, the `target` and the `pool` of each forwarded port range in a status."""
     return [
         {"public": public, "target": target, "pool": pool["name"]}
@@ -17,7 +15,7 @@ def exposures(status: Json) -> list[Json]:
     ]
 
 
-def _paths(mappings: list[Json], forwards: list[Json]) -> Iterator[tuple[str, str]]:
+def _paths(mappings: Sequence[PortRuleStatus], forwards: Sequence[ForwardStatus]) -> Iterator[tuple[str, str]]:
     """Yield (public, target) for each port mapping, and for each forward that clients reach without one."""
     for mapping in mappings:
         followed = [forward for forward in forwards if _leads_to(mapping, forward)]
@@ -33,15 +31,15 @@ def _paths(mappings: list[Json], forwards: list[Json]) -> Iterator[tuple[str, st
             yield _public(forward, *ports), _target(forward, *ports)
 
 
-def _leads_to(mapping: Json, forward: Json) -> bool:
+def _leads_to(mapping: PortRuleStatus, forward: ForwardStatus) -> bool:
     same = (mapping["to"], mapping["protocol"]) == (forward["address"], forward["protocol"])
-    return bool(same and mapping["port"] <= forward["end_port"] and forward["port"] <= mapping["end_port"])
+    return same and mapping["port"] <= forward["end_port"] and forward["port"] <= mapping["end_port"]
 
 
-def _public(rule: Json, first: int, last: int) -> str:
+def _public(rule: PortRuleStatus, first: int, last: int) -> str:
     return f"{socket_text(rule['address'] or 'edge', first, last)}/{rule['protocol']}"
 
 
-def _target(forward: Json, first: int, last: int) -> str:
+def _target(forward: ForwardStatus, first: int, last: int) -> str:
     shift = forward["to_port"] - forward["port"]
     return socket_text(forward["to"] or "gateway", first + shift, last + shift)

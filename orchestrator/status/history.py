@@ -1,18 +1,11 @@
-"""Formats a pool's history. A "story" is the sequence of transitions that make up one move, hold or deletion.
-
-A hold is an operator's pause of a pool's failover. An epoch is a number that rises with each assignment of a pool to a
-gateway, so that stale ones can be rejected. A plan is a failover that the leader prepares in advance, for the edge to
-carry out on its own.
-"""
+"""Formats a pool's history. A "story" is the sequence of transitions that make up one move, hold or deletion."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from orchestrator.status.document import Transition
 from orchestrator.status.units import duration
 from orchestrator.status.verdict import unwell
-
-Entry = Mapping[str, Any]
-"""One transition, in the format of `bgplb fsm dump -o json`."""
 
 BOOKKEEPING = frozenset({"PlanOutdated"})
 """Events that only update an edge's failover plan and do not affect traffic."""
@@ -25,10 +18,10 @@ def reason(cause: str, evidence: Mapping[str, str]) -> str:
     return f"{', '.join([*bad, *seen])} ({cause})" if bad else cause
 
 
-def told(history: Sequence[Entry], *, wide: bool) -> list[str]:
+def told(history: Sequence[Transition], *, wide: bool) -> list[str]:
     """Format a pool's state transitions as lines, oldest first, with a heading for each move or failover pause.
 
-    `wide` adds sequence numbers, epochs (ownership versions), etcd revisions and failover plan updates.
+    `wide` adds sequence numbers, epochs, etcd revisions and failover plan updates.
     """
     lines: list[str] = []
     for story in _group_transitions(history):
@@ -86,12 +79,12 @@ def order(asked: Mapping[str, Any]) -> str:
     return f"{day(asked)}  {what} by {asked['by'] or 'unknown'}: {asked['reason']}{outcome}"
 
 
-def _group_transitions(history: Sequence[Entry]) -> Iterable[list[Entry]]:
+def _group_transitions(history: Sequence[Transition]) -> Iterable[list[Transition]]:
     """Split a pool's history into lists of transitions, yielding one list per move, failover pause or deletion.
 
     A list starts when the pool leaves a stable state, or starts another move before settling.
     """
-    story: list[Entry] = []
+    story: list[Transition] = []
     for entry in history:
         moves_on = bool(story) and entry["owner"] != story[0]["owner"] and entry["target"] not in (None, entry["owner"])
         if story and (entry["begins"] or moves_on):
@@ -102,14 +95,14 @@ def _group_transitions(history: Sequence[Entry]) -> Iterable[list[Entry]]:
         yield story
 
 
-def _destination(story: Sequence[Entry]) -> str | None:
+def _destination(story: Sequence[Transition]) -> str | None:
     """Return the gateway to which the transitions in `story` move the pool, or None if its owner stays the same."""
     last = story[-1]
-    gateway: str | None = last["target"] or last["owner"]
+    gateway = last["target"] or last["owner"]
     return gateway if gateway != story[0]["owner"] else None
 
 
-def _headline(story: Sequence[Entry]) -> str:
+def _headline(story: Sequence[Transition]) -> str:
     owner = story[0]["owner"] or "nobody"
     if story[0]["event"] == "DeleteRequested":
         return "deleted" if story[-1]["event"] == "PathsRemoved" else f"Terminating, owner {owner}"
@@ -118,25 +111,25 @@ def _headline(story: Sequence[Entry]) -> str:
     return f"{story[0]['to']}, owner {owner}"
 
 
-def _outage(story: Iterable[Entry]) -> str:
+def _outage(story: Iterable[Transition]) -> str:
     longest_ms = _longest_ms(story)
     return f", outage about {duration(longest_ms)}" if longest_ms else ""
 
 
-def _longest_ms(story: Iterable[Entry]) -> float:
-    return max((float(entry["phases_ms"].get("outage_estimate", 0.0)) for entry in story), default=0.0)
+def _longest_ms(story: Iterable[Transition]) -> float:
+    return max((entry["phases_ms"].get("outage_estimate", 0.0) for entry in story), default=0.0)
 
 
-def day(entry: Entry) -> str:
+def day(entry: Mapping[str, Any]) -> str:
     """Format the timestamp of a transition or operator request as "YYYY-MM-DD HH:MM:SS" in UTC."""
     return str(entry["at"] or "at an unknown time")[:19].replace("T", " ")
 
 
-def _step(entry: Entry, *, first: bool, wide: bool) -> str:
+def _step(entry: Transition, *, first: bool, wide: bool) -> str:
     """Format one transition as a line, aiming for 80 columns."""
     phases = [f"{name.replace('_', ' ')} {value:.1f} ms" for name, value in entry["phases_ms"].items()]
     details = [] if first else [reason(entry["cause"], entry["evidence"])]
     if wide:
         details.append(f"seq {entry['seq']}, epoch {entry['epoch']}, revision {entry['revision']}")
-    time = str(entry["at"] or "")[11:23]
+    time = (entry["at"] or "")[11:23]
     return f"  {time:<12}  {entry['to']:<18}  {entry['event']:<16}  {'; '.join([*details, *phases])}".rstrip()

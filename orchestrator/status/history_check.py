@@ -1,7 +1,4 @@
-"""Parses the history in an `fsm dump` and checks it against the state machine's invariants.
-
-An epoch is a number that rises with each assignment of a pool to a gateway, so that stale ones can be rejected.
-"""
+"""Parses the history in an `fsm dump` and checks it against the state machine's invariants."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -67,7 +64,7 @@ def read(dump: Any) -> Histories:
 def violations(histories: Histories) -> list[str]:
     """Check pool histories and return a message for each violated invariant.
 
-    Each epoch (ownership version) must have one owner, epochs must increase, and every transition must be in the pool's
+    Each epoch must have one owner, epochs must increase, and every transition must be in the pool's
     transition table.
     """
     found = epochs_have_one_owner(histories)

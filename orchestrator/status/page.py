@@ -23,6 +23,7 @@ from fsm.records import PoolRecord
 from orchestrator.daemon.clock import iso
 from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.response_cache import Fresh
+from orchestrator.status.document import RawStatus
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
 from orchestrator.status.records import Reader
@@ -80,7 +81,7 @@ def _revision(entry: Json) -> int:
     return int(entry["history"][0]["revision"])
 
 
-def told(status: Json, happened: list[Json], by: str, now_ms: int) -> bytes:
+def told(status: RawStatus, happened: list[Json], by: str, now_ms: int) -> bytes:
     """Encode the page's data as gzipped JSON: `bgplb status -o json` plus history and display hints.
 
     `told_by` in the result names the orchestrator that serves it, and `at` is that host's time.

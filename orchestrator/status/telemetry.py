@@ -1,21 +1,22 @@
 """Adds the agents' traffic and tunnel measurements to the status JSON. No I/O. What is not known is None, never 0."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
-from typing import Any, TypeVar
+from typing import TypeVar, cast
+
+from msgspec import to_builtins
 
 from fsm.records.telemetry import Flow, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from fsm.types import Heartbeat
+from orchestrator.status.document import FlowStatus, HostStatus, RawStatus, TrafficStatus
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import OLD_MS
 from orchestrator.store.admission import admit_as
 from orchestrator.store.records import RecordError
 
-Json = dict[str, Any]
 T = TypeVar("T")
 
 
-def add_telemetry(status: Json, reader: Reader) -> None:
+def add_telemetry(status: RawStatus, reader: Reader) -> None:
     """Add `traffic` to the pools, edges and gateways of `status`, and `tunnels` to its edges.
 
     Reports count only while their agent's heartbeat is fresh and the snapshot of etcd is current. Invalid ones are
@@ -23,21 +24,21 @@ def add_telemetry(status: Json, reader: Reader) -> None:
     """
     keys, current = reader.keys, 0 <= status["store"]["age_ms"] <= OLD_MS
 
-    def report(host: Json, key: str, type_: type[T]) -> T | None:
+    def report(host: HostStatus, key: str, type_: type[T]) -> T | None:
         return _report(reader, key, type_) if current and host["agent"] == Heartbeat.FRESH else None
 
-    edges: dict[str, list[TrafficReport | None]] = {}
-    gateways: dict[str, Mapping[str, PoolTraffic]] = {}
+    edges: dict[str | None, list[TrafficReport | None]] = {}
+    gateways: dict[str | None, Mapping[str, PoolTraffic]] = {}
     for edge in status["edges"]:
         traffic = report(edge, keys.traffic("edge", edge["name"]), TrafficReport)
         edges.setdefault(edge["group"], []).append(traffic)
-        edge["traffic"] = traffic and asdict(traffic.total)
+        edge["traffic"] = to_builtins(traffic and traffic.total)
         measured = (report(edge, keys.tunnels(edge["name"]), TunnelsReport) or TunnelsReport()).tunnels
         names = (gateway["name"] for gateway in status["gateways"] if gateway["group"] == edge["group"])
-        edge["tunnels"] = {name: asdict(measured.get(name, TunnelTelemetry())) for name in names}
+        edge["tunnels"] = {name: to_builtins(measured.get(name, TunnelTelemetry())) for name in names}
     for gateway in status["gateways"]:
         traffic = report(gateway, keys.traffic("node", gateway["name"]), TrafficReport)
-        gateway["traffic"] = traffic and asdict(traffic.total)
+        gateway["traffic"] = to_builtins(traffic and traffic.total)
         gateways[gateway["name"]] = traffic.pools if traffic else {}
     for pool in status["pools"]:
         listed = [each.pools.get(pool["name"]) if each else None for each in edges.get(pool["group"], ())]
@@ -45,25 +46,25 @@ def add_telemetry(status: Json, reader: Reader) -> None:
 
 
 def add_local_telemetry(
-    status: Json, pools: Mapping[str, PoolTraffic], total: PoolTraffic | None, tunnels: Mapping[str, TunnelTelemetry]
-) -> Json:
+    status: RawStatus,
+    pools: Mapping[str, PoolTraffic],
+    total: PoolTraffic | None,
+    tunnels: Mapping[str, TunnelTelemetry],
+) -> RawStatus:
     """Add an agent's own measurements to the `status` of its host, and return that. It covers every pool."""
     on_edge = bool(status["edges"])
     for pool in status["pools"]:
         own = pools.get(pool["name"])
         pool["traffic"] = _pool_traffic([own], None) if on_edge else _pool_traffic([], own)
     for host in status["edges"] or status["gateways"]:
-        host["traffic"] = total and asdict(total)
+        host["traffic"] = to_builtins(total)
     for edge in status["edges"]:
-        edge["tunnels"] = {name: asdict(tunnel) for name, tunnel in sorted(tunnels.items())}
+        edge["tunnels"] = to_builtins(dict(sorted(tunnels.items())))
     return status
 
 
-def _pool_traffic(edges: Sequence[PoolTraffic | None], owner: PoolTraffic | None) -> Json | None:
-    """Serialise a pool's traffic as the sum over its edges, with what its owner counts; None if nobody reports it.
-
-    `partial` in the result means that some edges are missing from the sum.
-    """
+def _pool_traffic(edges: Sequence[PoolTraffic | None], owner: PoolTraffic | None) -> TrafficStatus | None:
+    """Serialise a pool's traffic as the sum over its edges, with what its owner counts; None if nobody reports it."""
     known = [each for each in edges if each is not None]
     if not known and owner is None:
         return None
@@ -71,15 +72,15 @@ def _pool_traffic(edges: Sequence[PoolTraffic | None], owner: PoolTraffic | None
         "inbound": _sum([each.inbound for each in known]),
         "outbound": _sum([each.outbound for each in known]),
         "partial": 0 < len(known) < len(edges),
-        "owner": owner and asdict(owner),
+        "owner": to_builtins(owner),
     }
 
 
-def _sum(flows: Sequence[Flow]) -> Mapping[str, float | None] | None:
+def _sum(flows: Sequence[Flow]) -> FlowStatus | None:
     if not flows:
         return None
     columns = {name: [getattr(flow, name) for flow in flows] for name in Flow.__slots__}
-    return {name: None if None in values else round(sum(values), 2) for name, values in columns.items()}
+    return cast(FlowStatus, {name: None if None in each else round(sum(each), 2) for name, each in columns.items()})
 
 
 def _report(reader: Reader, key: str, type_: type[T]) -> T | None:

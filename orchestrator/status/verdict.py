@@ -5,7 +5,8 @@ The input is the JSON of `orchestrator.status.view.status`, so the result is the
 
 from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum, StrEnum, auto
-from typing import Any, NamedTuple
+from itertools import zip_longest
+from typing import NamedTuple
 
 from fsm.listing import few
 from fsm.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, Availability, availability
@@ -23,9 +24,8 @@ from fsm.types import (
     Probe,
     family_of,
 )
+from orchestrator.status.document import EgressStatus, GatewayStatus, PoolStatus, RawStatus, ReasonCode, Status, Verdict
 from orchestrator.status.units import count, duration
-
-Json = dict[str, Any]
 
 
 class Word(StrEnum):
@@ -61,13 +61,13 @@ class Reason(NamedTuple):
     """One reason why the verdict is not OK."""
 
     layer: Layer
+    code: str
+    """A `ReasonCode`, or the type of the pool condition that it reports."""
     text: str
     brief: str = ""
     """A short form for the summary line, if `text` has details."""
     host: str = ""
     """The edge or gateway that it is about."""
-    condition: str = ""
-    """The type of the pool condition that it reports."""
     decisive: bool = False
     """It explains why a pool is not served, or may not be. Such reasons precede all others."""
 
@@ -93,48 +93,54 @@ _BRIEF = {
     "ServiceDegraded": "the health check of {} does not pass on every gateway",
     "NoStandby": "there is no standby for {}",
     "FlowsUnprotected": "conntrack sync for {} is impaired",
-    "held": "{} is held",
+    ReasonCode.POOL_HELD: "{} is held",
 }
 
 
-def verdict(found: Json) -> Json:
+def with_verdict(found: RawStatus) -> Status:
+    """Return a copy of the status with its verdict added."""
+    return {**found, "verdict": verdict(found)}
+
+
+def verdict(found: RawStatus) -> Verdict:
     """Return the site's overall health from its status JSON: severity (`word`), summary (`text`), `reasons`, `notes`.
 
     A reason says why the severity is not OK, and the root cause comes first. `cause` is its short form, with which the
     summary begins. A note is worth knowing but never changes the severity.
     """
     if found["store"]["age_ms"] < 0:
-        text, problems = "No data yet: etcd has not been read since startup.", found.get("problems", [])
-        return {"word": str(Word.UNKNOWN), "text": text, "cause": "", "reasons": problems, "notes": []}
-    reasons = ranked_reasons(found)
-    word, text = _summary(found, Word.DEGRADED if reasons else Word.OK)
-    cause = _shortened(reasons[0].brief or reasons[0].text) if reasons else ""
-    text = f"{cause}; {text}" if cause else text
+        word, text, cause, notes = Word.UNKNOWN, "No data yet: etcd has not been read since startup.", "", []
+        reasons = problem_reasons(found)
+    else:
+        reasons, notes = ranked_reasons(found), [*found.get("notes", ()), *pool_notes(found)]
+        word, text = _summary(found, Word.DEGRADED if reasons else Word.OK)
+        cause = _shortened(reasons[0].brief or reasons[0].text) if reasons else ""
+        text = f"{cause}; {text}" if cause else text
     if _is_stale(found):
         word = max(word, Word.UNKNOWN, key=list(Word).index)
         text = f"As of {duration(found['store']['age_ms'] // 1000 * 1000)} ago: {text}"
-    texts = [reason.text for reason in reasons]
-    return {"word": str(word), "text": text, "cause": cause, "reasons": texts, "notes": _notes(found)}
+    texts, codes = [reason.text for reason in reasons], [str(reason.code) for reason in reasons]
+    return {"word": str(word), "text": text, "cause": cause, "reasons": texts, "reason_codes": codes, "notes": notes}
 
 
 def _shortened(text: str) -> str:
     return text if len(text) <= CAUSE_LENGTH else f"{text[: CAUSE_LENGTH - 3].rpartition(' ')[0]}..."
 
 
-def _is_stale(found: Json) -> bool:
-    return bool(found["store"]["age_ms"] > OLD_MS)
+def _is_stale(found: RawStatus) -> bool:
+    return found["store"]["age_ms"] > OLD_MS
 
 
-def on_gateway(found: Json) -> bool:
+def on_gateway(found: RawStatus) -> bool:
     """Return whether this is a gateway's local status, which knows nothing about other gateways."""
-    return bool(found.get("machine", {}).get("role") == "node")
+    return found.get("machine", {}).get("role") == "node"
 
 
-def _pools(found: Json) -> list[Json]:
+def _pools(found: RawStatus) -> list[PoolStatus]:
     return [pool for pool in found["pools"] if pool["state"] != PoolState.TERMINATING]
 
 
-def _summary(found: Json, word: Word) -> tuple[Word, str]:
+def _summary(found: RawStatus, word: Word) -> tuple[Word, str]:
     """Return the severity, at least `word`, and sentences on which pools are served and what a failure would do."""
     pools = _pools(found)
     if on_gateway(found):
@@ -158,9 +164,9 @@ def _summary(found: Json, word: Word) -> tuple[Word, str]:
     return word, ". ".join([text, *ahead, *_legacy_sync(found)]) + "."
 
 
-def _notes(found: Json) -> list[str]:
-    """Return the verdict's notes, starting with those that the status JSON carries under `notes`."""
-    notes = [*found.get("notes", [])]
+def pool_notes(found: RawStatus) -> list[str]:
+    """Return the verdict's notes on pools, which follow those on hosts that the status carries under `notes`."""
+    notes = []
     if on_gateway(found):
         notes.append("a gateway does not know the standby; 'bgplb status' on an orchestrator's host shows it")
     names: dict[str, list[str]] = {}
@@ -183,47 +189,56 @@ def _notes(found: Json) -> list[str]:
     return [*dict.fromkeys(notes), *(f"{few(pools)}: {text}" for text, pools in names.items())]
 
 
-def ranked_reasons(found: Json) -> list[Reason]:
+def problem_reasons(found: RawStatus) -> list[Reason]:
+    """Return a reason for each entry of the status's `problems`."""
+    pairs = zip_longest(found.get("problem_codes", ()), found.get("problems", ()), fillvalue=ReasonCode.PROBLEM)
+    return [Reason(Layer.CONFIGURATION, code, text) for code, text in pairs]
+
+
+def ranked_reasons(found: RawStatus) -> list[Reason]:
     """Return the reasons why the site is not OK: first those that explain an outage, and causes before consequences."""
     unserved = set() if on_gateway(found) else set(lost_pools(found))
     lost = [pool for pool in found["pools"] if pool["name"] in unserved]
-    reasons = [Reason(Layer.CONFIGURATION, problem) for problem in found.get("problems", [])]
+    reasons = problem_reasons(found)
     if not _is_stale(found):  # in a stale cache every heartbeat looks overdue
         reasons += [*_daemon_reasons(found, lost), *_path_reasons(found, lost), *_gateway_reasons(found, lost)]
-    for member in found.get("etcd", {}).get("silent", []):
-        reasons.append(Reason(Layer.ETCD, f"etcd {member} does not answer", decisive=_is_stale(found)))
+    for member in found["etcd"]["silent"] if "etcd" in found else ():
+        text = f"etcd {member} does not answer"
+        reasons.append(Reason(Layer.ETCD, ReasonCode.ETCD_MEMBER_DOWN, text, decisive=_is_stale(found)))
     reasons += _pool_reasons(found)
-    reasons += [Reason(Layer.EGRESS, text) for text in _egress_reasons(found.get("tenants", {}))]
+    if "tenants" in found:
+        reasons += [Reason(Layer.EGRESS, ReasonCode.EGRESS_UNCONFIRMED, x) for x in _egress_reasons(found["tenants"])]
     if unconfirmed := unconfirmed_pools(found):
         brief = f"the TCP probe (port 443) does not pass through {few(set(unconfirmed.values()))}"
-        reasons.append(Reason(Layer.PROBE, f"{few(unconfirmed)}: {brief}, {NO_EVIDENCE}", brief, decisive=not lost))
+        text = f"{few(unconfirmed)}: {brief}, {NO_EVIDENCE}"
+        reasons.append(Reason(Layer.PROBE, ReasonCode.TCP_PROBE_FAILING, text, brief, decisive=not lost))
     return sorted(reasons, key=lambda reason: (not reason.decisive, reason.layer))
 
 
-def displayed_states(found: Json) -> dict[str, str]:
+def displayed_states(found: RawStatus) -> dict[str, str]:
     """Map each pool to its state for display. If it looks healthy but is not served, the fault takes its place."""
     states = {pool["name"]: pool["state"] for pool in found["pools"]}
     answers = {} if on_gateway(found) else _availabilities(found)
     return states | {name: each.reason for name, each in answers.items() if states[name] == PoolState.ACTIVE_HEALTHY}
 
 
-def lost_pools(found: Json) -> list[str]:
+def lost_pools(found: RawStatus) -> list[str]:
     """Return the names of the pools that are not served."""
     return [name for name, answer in _availabilities(found).items() if not answer.served]
 
 
-def _availabilities(found: Json) -> dict[str, Availability]:
+def _availabilities(found: RawStatus) -> dict[str, Availability]:
     """Return whether each pool is served, by name. Pools that are being deleted are left out."""
     health = {gateway["name"]: gateway["judgement"] for gateway in found["gateways"]}
     answers = {}
     for pool in _pools(found):
         conditions = {each["type"]: each["message"] for each in pool["conditions"]}
-        owner_health = pool.get("owner_judgement") or health.get(pool["owner"], "")
+        owner_health = pool.get("owner_judgement") or health.get(pool["owner"] or "", "")
         answers[pool["name"]] = availability(pool["state"], pool["owner"], conditions, owner_health)
     return answers
 
 
-def unconfirmed_pools(found: Json) -> dict[str, str]:
+def unconfirmed_pools(found: RawStatus) -> dict[str, str]:
     """Map each pool that may be rejecting new connections to its owner. Pools known to be down are left out.
 
     A pool is listed if the edges' TCP probes of its owner fail and it has no passing service health check. That does
@@ -235,8 +250,9 @@ def unconfirmed_pools(found: Json) -> dict[str, str]:
     for pool in found["pools"]:
         if pool["name"] in lost or pool["state"] == PoolState.TERMINATING or pool.get("health_check") == Probe.PASSING:
             continue
-        owner, family = pool["owner"], family_of(tuple(pool["prefixes"]))
-        observations = (gateways[owner].get(family) or gateways[owner] for gateways in edges if owner in gateways)
+        owner, family = pool["owner"] or "", family_of(tuple(pool["prefixes"]))
+        seen = (gateways[owner] for gateways in edges if owner in gateways)
+        observations = ({"ipv4": x.get("ipv4"), "ipv6": x.get("ipv6")}.get(family) or x for x in seen)
         results = {
             result
             for each in observations
@@ -247,11 +263,11 @@ def unconfirmed_pools(found: Json) -> dict[str, str]:
     return unconfirmed
 
 
-def _is_cut_off(pool: Json) -> bool:
+def _is_cut_off(pool: PoolStatus) -> bool:
     return any(condition["type"] in UNSERVED_CONDITIONS for condition in pool["conditions"])
 
 
-def _outlook(pools: Sequence[Json], found: Json) -> list[str]:
+def _outlook(pools: Sequence[PoolStatus], found: RawStatus) -> list[str]:
     """Return sentences that say whether the given pools would fail over if their current gateway failed."""
     served = [pool for pool in pools if pool["owner"] and pool["state"] not in UNSERVED]
     held = [pool["name"] for pool in served if pool["state"] == PoolState.HELD]
@@ -274,11 +290,12 @@ def _outlook(pools: Sequence[Json], found: Json) -> list[str]:
 
 def unwell(evidence: Mapping[str, str]) -> list[str]:
     """Return the failing signals in `evidence` (a gateway's health signal -> state) as text, such as "bfd down"."""
-    words = (f"{name.replace('_', ' ')} {word}" for name, word in evidence.items() if word not in WELL)
-    return [text for text in words if not text.startswith("edge ")]
+    return [
+        f"{name.replace('_', ' ')} {word}" for name, word in evidence.items() if name != "edge" and word not in WELL
+    ]
 
 
-def _legacy_sync(found: Json) -> list[str]:
+def _legacy_sync(found: RawStatus) -> list[str]:
     """Return a message naming the gateways whose older version needs unencrypted conntrack sync, if there are any.
 
     This does not make the status DEGRADED, because a rolling upgrade waits for OK before it continues.
@@ -288,7 +305,7 @@ def _legacy_sync(found: Json) -> list[str]:
     return [f"Conntrack sync with {few(peers)} is unencrypted until the upgrade is complete"] if peers else []
 
 
-def _pool_reasons(found: Json) -> list[Reason]:
+def _pool_reasons(found: RawStatus) -> list[Reason]:
     """Return one reason for each distinct pool problem, such as a missing standby, naming the affected pools.
 
     Conditions that the verdict explains elsewhere are omitted: informational ones, a blocked path (listed under its
@@ -299,30 +316,30 @@ def _pool_reasons(found: Json) -> list[Reason]:
     omitted = {*INFORMATIONAL_CONDITIONS, PATH_BLOCKED} | ({"NoStandby"} if unready else set())
     for pool in _pools(found):
         for condition in pool["conditions"]:
-            if condition["type"] not in omitted or condition.get("reason") == NOT_MAPPED:
+            if condition["type"] not in omitted or condition["reason"] == NOT_MAPPED:
                 key = condition["type"], condition["message"] or condition["reason"]
                 names.setdefault(key, []).append(pool["name"])
         if pool["state"] == PoolState.HELD:
-            names.setdefault(("held", pool["cause"]), []).append(pool["name"])
+            names.setdefault((ReasonCode.POOL_HELD, pool["cause"]), []).append(pool["name"])
     drained = [gateway["name"] for gateway in found["gateways"] if gateway["drained"]]
     briefs = _BRIEF | ({"NoStandby": f"gateway {few(drained)} is drained"} if drained else {})
     return [
         Reason(
             Layer.CONSEQUENCE if kind in _CONSEQUENCES else Layer.POOL,
-            f"{few(pools)}: {kind}: {message}",
+            kind,
+            f"{few(pools)}: {'held' if kind == ReasonCode.POOL_HELD else kind}: {message}",
             briefs.get(kind, "").replace("{}", few(pools)),
-            condition=kind,
             decisive=kind in UNSERVED_CONDITIONS or kind in (*_OWNER_FAULTS, "OrderAwaited"),
         )
         for (kind, message), pools in names.items()
     ]
 
 
-def _has(pool: Json, condition: str) -> bool:
+def _has(pool: PoolStatus, condition: str) -> bool:
     return any(each["type"] == condition for each in pool["conditions"])
 
 
-def trouble(gateway: Json) -> str:
+def trouble(gateway: GatewayStatus) -> str:
     """Return why a gateway cannot take over a pool, or "" if it can or an operator took it out of service."""
     if gateway["ready"] or gateway["drained"] or gateway["leaving"]:
         return ""
@@ -331,17 +348,19 @@ def trouble(gateway: Json) -> str:
     return f"not ready: {', '.join(gateway['not_ready']) or gateway['judgement']}"
 
 
-def _gateway_reasons(found: Json, lost: Sequence[Json]) -> Iterator[Reason]:
+def _gateway_reasons(found: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each in-service gateway that is dead or not ready. `lost` are the unserved pools."""
     for gateway in found["gateways"]:
         if why := trouble(gateway):
             name, dead = gateway["name"], gateway["judgement"] == Judgement.DEAD
-            layer, brief = (Layer.DEAD_GATEWAY, "dead") if dead else (Layer.GATEWAY, "not ready")
+            layer = Layer.DEAD_GATEWAY if dead else Layer.GATEWAY
+            code = ReasonCode.GATEWAY_DEAD if dead else ReasonCode.GATEWAY_NOT_READY
+            brief = f"gateway {name} is {'dead' if dead else 'not ready'}"
             decisive = any(_is_missed_by(pool, gateway) for pool in lost)
-            yield Reason(layer, f"gateway {name} is {why}", f"gateway {name} is {brief}", name, decisive=decisive)
+            yield Reason(layer, code, f"gateway {name} is {why}", brief, name, decisive)
 
 
-def _is_missed_by(pool: Json, gateway: Json) -> bool:
+def _is_missed_by(pool: PoolStatus, gateway: GatewayStatus) -> bool:
     """Return whether the trouble of `gateway` is why `pool` is not served."""
     if pool["group"] != gateway["group"]:
         return False
@@ -352,38 +371,42 @@ def _is_missed_by(pool: Json, gateway: Json) -> bool:
     return gateway["judgement"] in DOWN and (only_copy or gateway["name"] == pool["owner"])
 
 
-def _path_reasons(found: Json, lost: Sequence[Json]) -> Iterator[Reason]:
+def _path_reasons(found: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
-    for role, layer in (("edge", Layer.EDGE), ("gateway", Layer.GATEWAY_PATH)):
-        for host in found[f"{role}s"]:
-            name = host["name"]
+    for role, hosts in (("edge", found["edges"]), ("gateway", found["gateways"])):
+        for host in hosts:
+            name, layer = host["name"], Layer.EDGE if role == "edge" else Layer.GATEWAY_PATH
             behind = [p for p in lost if (p["group"] == host["group"] if role == "edge" else p["owner"] == name)]
             for fault in host.get("faults", []):
                 blocks = fault["certain"] and any(_has(pool, PATH_BLOCKED) for pool in behind)
                 no_tunnel = fault["kind"] == "closed" and not all(map(_is_cut_off, behind))
-                yield Reason(layer, f"{role} {name}: {fault['detail']}", host=name, decisive=blocks or no_tunnel)
-            yield from (Reason(Layer.PROBE, f"{role} {name}: {text}", host=name) for text in host.get("unproven", []))
+                text = f"{role} {name}: {fault['detail']}"
+                yield Reason(layer, ReasonCode.PATH_FAULT, text, host=name, decisive=blocks or no_tunnel)
+            for text in host.get("unproven", []):
+                yield Reason(Layer.PROBE, ReasonCode.PATH_UNPROVEN, f"{role} {name}: {text}", host=name)
 
 
-def _egress_reasons(tenants: Json) -> list[str]:
+def _egress_reasons(tenants: EgressStatus) -> list[str]:
     """List the egress policies that have no working egress path."""
     if "unconfirmed" in tenants:  # an older orchestrator reports no policy states
         groups = tenants["unconfirmed"].items()
         return [f"policy {few(group['policies'])} is {state}: {group['message']}" for state, group in groups]
-    causes = {"no_way_out": "there is no NetworkGateway for it", "no_node": "no node has its network"}
-    return [f"policy {few(tenants[what])} has no egress: {why}" for what, why in causes.items() if tenants.get(what)]
+    causes = {"there is no NetworkGateway for it": tenants["no_way_out"], "no node has its network": tenants["no_node"]}
+    return [f"policy {few(policies)} has no egress: {why}" for why, policies in causes.items() if policies]
 
 
-def _daemon_reasons(found: Json, lost: Sequence[Json]) -> Iterator[Reason]:
+def _daemon_reasons(found: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield edge problems, a missing leader, and edges and orchestrators that have stopped reporting."""
     for edge in found["edges"]:
         name = edge["name"]
         if edge["agent"] != "fresh":
             decisive = any(pool["group"] == edge["group"] and _has(pool, EDGE_DOWN) for pool in lost)
-            yield Reason(Layer.EDGE, f"edge {name}: its agent is {edge['agent']}", host=name, decisive=decisive)
-        yield from (Reason(Layer.EDGE, f"edge {name}: {problem}", host=name) for problem in edge["problems"])
-    for one in found.get("orchestrators", []):
-        if one["agent"] != "fresh":
-            yield Reason(Layer.ORCHESTRATOR, f"orchestrator {one['name']} is not reporting")
+            text = f"edge {name}: its agent is {edge['agent']}"
+            yield Reason(Layer.EDGE, ReasonCode.EDGE_NOT_REPORTING, text, host=name, decisive=decisive)
+        for problem in edge["problems"]:
+            yield Reason(Layer.EDGE, ReasonCode.EDGE_PROBLEM, f"edge {name}: {problem}", host=name)
+    for name in (each["name"] for each in found.get("orchestrators", []) if each["agent"] != "fresh"):
+        yield Reason(Layer.ORCHESTRATOR, ReasonCode.ORCHESTRATOR_NOT_REPORTING, f"orchestrator {name} is not reporting")
     if found["leader"] is None and "machine" not in found:
-        yield Reason(Layer.ORCHESTRATOR, "no leader: edges can fail over only by their armed plans", "no leader")
+        text = "no leader: edges can fail over only by their armed plans"
+        yield Reason(Layer.ORCHESTRATOR, ReasonCode.NO_LEADER, text, "no leader")

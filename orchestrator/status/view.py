@@ -2,16 +2,13 @@
 
 The CLI reads the snapshot from etcd; a daemon's admin socket takes it from the daemon's cache. An unreadable record is
 skipped and listed under `problems`.
-
-A pool's owner is the gateway that serves its addresses. A hold is an operator's pause of a pool's failover. An epoch is
-a number that rises with each assignment of a pool to a gateway, so that stale ones can be rejected. A plan is a
-failover that the leader prepares in advance, for the edge to carry out on its own.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import asdict
 from itertools import islice
-from typing import Any
+from typing import Any, cast
+
+from msgspec import to_builtins
 
 from fsm.events import PoolEvent
 from fsm.kinds import KINDS
@@ -28,10 +25,24 @@ from fsm.records import (
     PoolSpec,
     Request,
 )
-from fsm.types import PROFILES, STALE_AFTER_MS, PoolState
+from fsm.types import GATEWAY_VERBS, PROFILES, STALE_AFTER_MS, PoolState
 from fsm.witness import GatewayView, World, restless, view_gateway
 from orchestrator.daemon.clock import iso
 from orchestrator.status.availability import Availability
+from orchestrator.status.document import (
+    SCHEMA,
+    DaemonStatus,
+    EdgeStatus,
+    FaultStatus,
+    GatewayStatus,
+    MoveStatus,
+    OrchestratorStatus,
+    PoolStatus,
+    RawStatus,
+    RouteStatus,
+    SupersededPlan,
+    Transition,
+)
 from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import leaving, summary
 from orchestrator.status.host_warnings import add_host_warnings
@@ -43,8 +54,6 @@ from orchestrator.store.election import ROLE
 from orchestrator.store.generation import Meta
 from orchestrator.store.keys import DELETED_POOL_KIND, Keys
 from orchestrator.store.port import Change, KeyValue
-
-SCHEMA = 1
 
 Json = dict[str, Any]
 
@@ -86,7 +95,8 @@ def dump(
             dumped["deleted"] = deleted
     if reader.problems:
         dumped["problems"] = listed(reader.problems)
-        dumped |= _unreadable_pools(items, keys, pool)
+        if unreadable := _unreadable_pools(items, keys, pool):
+            dumped["unreadable_pools"] = unreadable
     return dumped
 
 
@@ -103,23 +113,20 @@ def machine(record: PoolRecord) -> Json:
         "target": record.target,
         "standby": record.standby,
         "epoch": record.epoch,
-        "plan": [asdict(plan) for plan in record.plan],
+        "plan": to_builtins(list(record.plan)),
         "superseded": superseded(record),
         "since": iso(record.since_ms),
         "deadline": record.deadline_s,
         "leader": record.leader,
         "cause": record.cause,
         "evidence": dict(record.evidence),
-        "conditions": [asdict(condition) for condition in record.conditions],
+        "conditions": to_builtins(list(record.conditions)),
         "edges": edges_of(record),
     }
 
 
-def edges_of(record: PoolRecord) -> Json:
-    """Return the pool's owner, epoch (ownership version) and route status as acknowledged by each edge.
-
-    The route status, `phase`, is installed, withdrawn, pending, removed or unknown.
-    """
+def edges_of(record: PoolRecord) -> dict[str, RouteStatus]:
+    """Return the pool's route as acknowledged by each edge."""
     return {
         name: {"epoch": view.epoch, "owner": view.owner, "phase": view.phase}
         for name, view in sorted(record.edges.items())
@@ -146,7 +153,7 @@ def _requests(reader: Reader, pool: str | None) -> list[Json]:
             "answer": request.answer,
         }
         for request in ordered
-        if pool is None or request.subject == pool or request.verb.startswith("gateway-")
+        if pool is None or request.subject == pool or request.verb in GATEWAY_VERBS
     ]
 
 
@@ -163,7 +170,7 @@ def _begins(entry: HistoryEntry) -> bool:
     return entry.from_state in AT_REST and entry.to_state != entry.from_state
 
 
-def _history(reader: Reader, record: PoolRecord, limit: int) -> list[Json]:
+def _history(reader: Reader, record: PoolRecord, limit: int) -> list[Transition]:
     """Return all state transitions of a pool's last `limit` moves or failover pauses, oldest first."""
     newest = list(islice(stories(reader, record), limit))
     return [entry for story in reversed(newest) for entry in story]
@@ -180,12 +187,12 @@ def _deleted_pools(reader: Reader, pool: str | None, limit: int) -> Iterator[Jso
             yield {"type": "pool", "name": tombstone.name, "kept_until": iso(tombstone.expires_ms), "history": own}
 
 
-def stories(reader: Reader, record: PoolRecord) -> Iterator[list[Json]]:
+def stories(reader: Reader, record: PoolRecord) -> Iterator[list[Transition]]:
     """Yield a pool's moves and failover pauses, newest first, each as a chronological list of transitions.
 
     History keys are numbered by `seq`, so no key scan is needed.
     """
-    steps: list[Json] = []
+    steps: list[Transition] = []
     for seq in range(record.seq, -1, -1):
         key = reader.keys.history(*record.id, seq)
         if key not in reader.items:
@@ -202,11 +209,8 @@ def stories(reader: Reader, record: PoolRecord) -> Iterator[list[Json]]:
         yield steps[::-1]
 
 
-def history_entry(entry: HistoryEntry, revision: int) -> Json:
-    """Serialise one transition. `revision` is the etcd revision that stored it.
-
-    `begins` marks the first transition of a move or failover pause, whose cause applies to those that follow.
-    """
+def history_entry(entry: HistoryEntry, revision: int) -> Transition:
+    """Serialise one transition. `revision` is the etcd revision that stored it."""
     return {
         "seq": entry.seq,
         "from": entry.from_state,
@@ -233,7 +237,7 @@ def status(
     revision: int,
     age_ms: int,
     problems: Iterable[str] = (),
-) -> Json:
+) -> RawStatus:
     """Return the `bgplb status` JSON for the pools, gateways, edges and daemons in the etcd snapshot `items`.
 
     `known` is the decoded form of `items`, and `now_s` the time on its clock up to which it is current. `problems` adds
@@ -242,19 +246,21 @@ def status(
     reader, notes, world = Reader(items, keys), known.notes(), known.world(now_s)
     groups, specs = sorted(known.groups().values(), key=lambda group: group.name), known.pool_specs()
     records, availability = dict(sorted(known.pools.items())), Availability(known, world)
-    found: Json = {
+    found: RawStatus = {
         "schema": SCHEMA,
         "store": {"revision": revision, "age_ms": age_ms, "generation": _generation(reader)},
         "leader": _leader(reader),
         "orchestrators": _orchestrators(known, now_s),
         "agents": [_agent(agent, known, now_s) for _, agent in sorted(known.agents.items())],
-        "pools": [
-            _pool(record, specs.get(name), known.groups()) | availability.of_pool(record)
-            for name, record in records.items()
-        ],
+        "pools": [_pool(record, specs.get(name), known.groups(), availability) for name, record in records.items()],
         "gateways": [
-            _gateway(restless(seen) if name in notes.restless and seen.usable else seen, group, world, records)
-            | {"unproven": availability.unproven(seen, group)}
+            _gateway(
+                restless(seen) if name in notes.restless and seen.usable else seen,
+                group,
+                world,
+                records,
+                availability.unproven(seen, group),
+            )
             for group in groups
             for name in sorted(group.gateways)
             for seen in (view_gateway(name, group, world),)
@@ -271,23 +277,23 @@ def status(
     reports = ((name, world.node_reports.get(name)) for name in sorted(world.nodes))
     all_problems += [f"gateway {name}: {problem}" for name, report in reports if report for problem in report.problems]
     all_problems += duplicate_problems(reader, known.agents)
-    found |= _unreadable_pools({key: items[key] for key in known.problems if key in items}, keys)
-    if waiting := specs.keys() - records.keys() - set(found.get("unreadable_pools", ())):
+    if unreadable := _unreadable_pools({key: items[key] for key in known.problems if key in items}, keys):
+        found["unreadable_pools"] = unreadable
+    if waiting := specs.keys() - records.keys() - set(unreadable):
         all_problems.append(f"accepted, waiting for a leader: pool {few(waiting)}")
     if all_problems:
         found["problems"] = listed(all_problems)
     return add_host_warnings(found, ((name, agent.warnings) for (_, name), agent in sorted(known.agents.items())))
 
 
-def _unreadable_pools(items: Mapping[str, KeyValue], keys: Keys, pool: str | None = None) -> Json:
-    """Return `unreadable_pools`, the names of the pools whose record cannot be decoded, if there are any."""
+def _unreadable_pools(items: Mapping[str, KeyValue], keys: Keys, pool: str | None = None) -> list[str]:
+    """Return the names of the pools whose record cannot be decoded."""
     reader, prefix = Reader(items, keys), keys.below(MachinePlace, "pool")
     stored = {key.removeprefix(prefix) for key in items if key.startswith(prefix)}
-    names = sorted(name for name in stored - reader.all(prefix, PoolRecord).keys() if pool in (None, name))
-    return {"unreadable_pools": names} if names else {}
+    return sorted(name for name in stored - reader.all(prefix, PoolRecord).keys() if pool in (None, name))
 
 
-def _orchestrators(known: Knowledge, now_s: float) -> list[Json]:
+def _orchestrators(known: Knowledge, now_s: float) -> list[OrchestratorStatus]:
     """List orchestrators, including those that disappeared without being removed by an operator."""
     registered = {name: 0 for role, name in known.agents if role == ROLE}
     return [
@@ -296,22 +302,25 @@ def _orchestrators(known: Knowledge, now_s: float) -> list[Json]:
     ]
 
 
-def _agent(agent: AgentRecord, known: Knowledge, now_s: float) -> Json:
-    """Return a daemon's status JSON: role, name, liveness, version, certificate expiry and digest of its manifests."""
-    return {
+def _agent(agent: AgentRecord, known: Knowledge, now_s: float) -> DaemonStatus:
+    found: DaemonStatus = {
         "role": agent.role,
         "name": agent.name,
         "agent": str(known.sight(agent.role, agent.name, now_s).heartbeat),
         "version": agent.version,
         "certificate_ends": iso(agent.certificate_ends_ms) if agent.certificate_ends_ms else None,
         "manifests": agent.manifests or None,
-        **({"refuses": agent.refuses} if agent.refuses else {}),
     }
+    if agent.refuses:
+        found["refuses"] = agent.refuses
+    return found
 
 
-def _pool(record: PoolRecord, spec: PoolSpec | None, groups: Mapping[str, EdgeGatewaySpec]) -> Json:
+def _pool(
+    record: PoolRecord, spec: PoolSpec | None, groups: Mapping[str, EdgeGatewaySpec], availability: Availability
+) -> PoolStatus:
     group = groups.get(spec.gateway_ref) if spec is not None else None
-    return {
+    found: PoolStatus = {
         "name": record.name,
         "group": spec.gateway_ref if spec is not None else None,
         "state": record.state,
@@ -322,48 +331,55 @@ def _pool(record: PoolRecord, spec: PoolSpec | None, groups: Mapping[str, EdgeGa
         "since": iso(record.since_ms),
         "cause": record.cause,
         "prefixes": list(spec.addresses) if spec is not None else [],
-        "conditions": [asdict(condition) for condition in record.conditions],
         "edges": edges_of(record),
         "last_move": last_move(record, group),
         "superseded": superseded(record),
-        **({"port_mappings": list(map(asdict, spec.port_mappings))} if spec and spec.port_mappings else {}),
-        **({"forwards": list(map(asdict, spec.forwards))} if spec and spec.forwards else {}),
+        "port_mappings": to_builtins(list(spec.port_mappings)) if spec is not None else [],
+        "forwards": to_builtins(list(spec.forwards)) if spec is not None else [],
+        "traffic": None,
+        **availability.of_pool(record),
     }
+    if not found["port_mappings"]:
+        del found["port_mappings"]
+    if not found["forwards"]:
+        del found["forwards"]
+    return found
 
 
-def last_move(record: PoolRecord, group: EdgeGatewaySpec | None) -> Json | None:
+def last_move(record: PoolRecord, group: EdgeGatewaySpec | None) -> MoveStatus | None:
     """Serialise a pool's most recent move between gateways, or return None if none is recorded.
 
     The outage estimate in the result is accurate to one probe interval.
     """
     if not record.last_move:
         return None
-    move: Json = dict(record.last_move)
+    move: MoveStatus = to_builtins(dict(record.last_move))
     if "outage_estimate_ms" in move:
         profile = PROFILES.get(group.profile if group is not None else "")
         move["outage_estimate_plus_minus_ms"] = profile.probe_interval_ms if profile is not None else None
     return move
 
 
-def superseded(record: PoolRecord) -> Json | None:
-    """Return as JSON the pool's last failover that conflicted with a newer decision of the leader, or None.
-
-    This happens when an edge moves the pool to a standby on its own before the leader's newer assignment reaches it.
-    """
+def superseded(record: PoolRecord) -> SupersededPlan | None:
+    """Return the pool's last failover that conflicted with a newer decision of the leader, or None."""
     if not record.superseded:
         return None
     found: Json = dict(record.superseded)
     found["at"] = iso(found.pop("at_ms", 0))
-    return found
+    return cast(SupersededPlan, found)
 
 
-def _gateway(view: GatewayView, group: EdgeGatewaySpec, world: World, records: Mapping[str, PoolRecord]) -> Json:
+def _gateway(
+    view: GatewayView, group: EdgeGatewaySpec, world: World, records: Mapping[str, PoolRecord], unproven: list[str]
+) -> GatewayStatus:
+    sync = view.sync
     return {
         "name": view.name,
         "group": group.name,
         "agent": str(world.nodes[view.name].heartbeat),
         "ready": view.ready,
         "not_ready": list(view.not_ready),
+        "not_ready_codes": list(map(str, view.not_ready_codes)),
         "session": view.evidence.get("session", "unseen"),
         "probe": view.evidence.get("probe", "unseen"),
         "judgement": str(view.judgement),
@@ -372,32 +388,29 @@ def _gateway(view: GatewayView, group: EdgeGatewaySpec, world: World, records: M
         "drained": view.drained,
         "leaving": view.leaving,
         "faults": _faults(world.node_reports.get(view.name)),
-        "conntrack_sync": view.sync and {"peers": dict(view.sync.peers), "unencrypted": list(view.sync.unencrypted)},
+        "conntrack_sync": {"peers": dict(sync.peers), "unencrypted": list(sync.unencrypted)} if sync else None,
         "carries": sorted(name for name, record in records.items() if record.owner == view.name),
+        "unproven": unproven,
     }
 
 
-def _edge(name: str, group: EdgeGatewaySpec, world: World) -> Json:
+def _edge(name: str, group: EdgeGatewaySpec, world: World) -> EdgeStatus:
     report = world.edge_reports.get(name)
-    found: Json = {
+    return {
         "name": name,
         "group": group.name,
         "agent": str(world.edges[name].heartbeat),
         "bird": report.bird if report is not None else "unseen",
         "highest_epoch": report.highest_epoch if report is not None else None,
         "mtu": group.mtu,
-        "gateways": {},
+        "gateways": to_builtins(dict(sorted(report.gateways.items()))) if report is not None else {},
         "problems": list(report.problems) if report is not None else ["no report from its agent"],
         "faults": _faults(report),
     }
-    if report is not None:
-        for gateway, observation in sorted(report.gateways.items()):
-            found["gateways"][gateway] = asdict(observation)
-    return found
 
 
-def _faults(report: EdgeReport | NodeReport | None) -> list[Json]:
-    return [{**asdict(fault), "prefixes": list(fault.prefixes)} for fault in report.faults] if report else []
+def _faults(report: EdgeReport | NodeReport | None) -> list[FaultStatus]:
+    return [to_builtins(fault) | {"prefixes": list(fault.prefixes)} for fault in report.faults] if report else []
 
 
 def _generation(reader: Reader) -> str | None:
@@ -405,6 +418,6 @@ def _generation(reader: Reader) -> str | None:
     return meta.generation if meta is not None else None
 
 
-def _leader(reader: Reader) -> Json | None:
+def _leader(reader: Reader) -> dict[str, str | None] | None:
     leader = reader.one(reader.keys.leader, dict)
     return {"name": leader.get("name"), "since": leader.get("since")} if leader is not None else None

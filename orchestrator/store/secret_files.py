@@ -9,8 +9,9 @@ from pathlib import Path
 class SecretFileError(OSError):
     """A secret file has an unsafe mode or owner, or unusable content. `filename` names it and `strerror` says why."""
 
-    def __init__(self, path: Path, why: str) -> None:
-        super().__init__(errno.EPERM, why, str(path))
+    def __init__(self, path: Path, why: str, fix: str = "") -> None:
+        super().__init__(errno.EPERM, f"{why}: {fix}" if fix else why, str(path))
+        self.why, self.fix = why, fix
 
 
 def read_secret(path: Path, *, follow: bool = True, most_bytes: int = -1) -> bytes:
@@ -26,10 +27,10 @@ def read_secret(path: Path, *, follow: bool = True, most_bytes: int = -1) -> byt
         if not stat.S_ISREG(status.st_mode):
             raise SecretFileError(path, "not a plain file")
         if mode & 0o077 and not _is_group_secret(status):
-            text = f"others may read or change it (mode {mode:04o}): chmod 600 it, and treat the secret as leaked"
-            raise SecretFileError(path, text)
+            text = f"others may read or change it (mode {mode:04o})"
+            raise SecretFileError(path, text, "chmod 600 it, and treat the secret as leaked")
         if status.st_uid not in (0, os.geteuid()):
-            raise SecretFileError(path, f"it belongs to user {status.st_uid}, neither to us nor to root: chown it")
+            raise SecretFileError(path, f"it belongs to user {status.st_uid}, neither to us nor to root", "chown it")
         return file.read(most_bytes)
 
 

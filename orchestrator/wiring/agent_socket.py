@@ -17,6 +17,7 @@ from orchestrator.agents.telemetry.tunnels import TunnelMonitor
 from orchestrator.config.sections import Agent
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.process import VERSION
+from orchestrator.status.document import SCHEMA, RawStatus
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.store.records import decode
@@ -38,7 +39,7 @@ def agent_socket(
     agent = pools.shell
     prefix = agent.keys.observed_prefix(agent.role, agent.name)
 
-    def build() -> Callable[[], Any]:
+    def build() -> Callable[[], RawStatus]:
         """Snapshot the agent's encoded reports, and return a function that builds its status from them.
 
         Decoding the reports is slow enough to need a thread.
@@ -62,7 +63,7 @@ def agent_socket(
         return local_status.dump(await asyncio.to_thread(build()))
 
     async def version(_request: Mapping[str, Any]) -> object:
-        return {"schema": local_status.SCHEMA, "version": VERSION, "role": agent.role, "name": config.name}
+        return {"schema": SCHEMA, "version": VERSION, "role": agent.role, "name": config.name}
 
     return AdminServer(config.agent_socket, {"status": status, "dump": dump, "version": version})
 
@@ -74,12 +75,12 @@ def _etcd_problem(agent: Shell) -> str:
     return f"etcd has not answered for {silent_s:.0f} s" if silent_s > SILENT_S else ""
 
 
-def _edge(name: str, reports: Mapping[str, bytes], held: Any, problems: list[str]) -> local_status.Json:
+def _edge(name: str, reports: Mapping[str, bytes], held: Any, problems: list[str]) -> RawStatus:
     report = decode(reports["base"], EdgeReport) if "base" in reports else None
     return local_status.edge_status(name, report, _pools(reports, EdgePoolReport), held, problems)
 
 
-def _gateway(name: str, reports: Mapping[str, bytes], problems: list[str]) -> local_status.Json:
+def _gateway(name: str, reports: Mapping[str, bytes], problems: list[str]) -> RawStatus:
     report = decode(reports["base"], NodeReport) if "base" in reports else None
     return local_status.gateway_status(name, report, _pools(reports, NodePoolReport), problems)
 

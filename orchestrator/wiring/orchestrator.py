@@ -28,7 +28,7 @@ from orchestrator.daemon.store_identity import recollection
 from orchestrator.leader.metrics import MeasuredInterpreter
 from orchestrator.notify import receivers, state
 from orchestrator.notify.notifier import Notifier
-from orchestrator.status import view
+from orchestrator.status.document import SCHEMA, Status
 from orchestrator.status.verdict import OLD_MS
 from orchestrator.store.connect import open_store
 from orchestrator.store.election import ROLE
@@ -119,7 +119,7 @@ class Lives:
 
     async def version(self, _request: Mapping[str, Any]) -> object:
         """Answer the admin socket's `version` command with this daemon's version, role, name and output schema."""
-        return {"schema": view.SCHEMA, "version": VERSION, "role": ROLE, "name": self.shown.config.name}
+        return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.shown.config.name}
 
     def metrics(self) -> Iterable[Metric]:
         """Return the Prometheus metrics of the replica that currently answers queries."""
@@ -146,7 +146,7 @@ class _WatchedSite:
         usable = not self._supervisor.ready() and replica.recollection.unsupported is None
         return usable and replica.mirror.age(replica.clock.now()) * 1000 <= OLD_MS
 
-    async def assessed(self) -> dict[str, Any]:
+    async def assessed(self) -> Status:
         replica = self._supervisor.shown
         members = len(replica.config.etcd.endpoints)
         silent: tuple[str, ...] = ()

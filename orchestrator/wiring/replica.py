@@ -25,9 +25,10 @@ from orchestrator.leader.loop import LeaderLoop
 from orchestrator.leader.metrics import ReplicaSource, replica_metrics
 from orchestrator.leader.transactions import Interpreter
 from orchestrator.status import page, view
+from orchestrator.status.document import EtcdStatus, RawStatus, Status
 from orchestrator.status.egress import inner_addresses, policy_states
 from orchestrator.status.records import Reader
-from orchestrator.status.verdict import verdict
+from orchestrator.status.verdict import with_verdict
 from orchestrator.store.bootstrap import Founder
 from orchestrator.store.cache import Knowledge
 from orchestrator.store.connect import login_ends_ms
@@ -304,16 +305,11 @@ class Replica:
         await self.loop.caught_up()
         return await asyncio.to_thread(self._status_builder(trouble))
 
-    async def assessed(self, trouble: str, etcd: object = None) -> dict[str, Any]:
+    async def assessed(self, trouble: str, etcd: EtcdStatus) -> Status:
         """Return the cluster status with its `verdict`. `etcd` is the answer to the admin command of that name."""
         await self.loop.caught_up()
         build_status = self._status_builder(trouble)
-
-        def assess() -> dict[str, Any]:
-            status = build_status() | {"etcd": etcd or {}}
-            return status | {"verdict": verdict(status)}
-
-        return await asyncio.to_thread(assess)
+        return await asyncio.to_thread(lambda: with_verdict(build_status() | {"etcd": etcd}))
 
     def leader_name(self) -> str | None:
         """Return the leader according to the cached etcd state, or None if there is none."""
@@ -332,7 +328,7 @@ class Replica:
 
         return await asyncio.to_thread(encode)
 
-    def _status_builder(self, trouble: str) -> Callable[[], dict[str, Any]]:
+    def _status_builder(self, trouble: str) -> Callable[[], RawStatus]:
         """Snapshot the cached etcd state, and return a thread-safe function that builds the cluster status from it."""
         self.loop.catch_up()
         now = self.clock.now() - max(0.0, min(self.mirror.age(self.clock.now()), 1e9))

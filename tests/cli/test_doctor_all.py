@@ -121,5 +121,7 @@ def test_a_daemon_from_before_an_upgrade_says_less() -> None:
         "verdict": {"word": "OK", "text": "1 of 1 pools served.", "reasons": []},
         "leader": None,
         "edges": [],
+        "gateways": [],
+        "pools": [],
     }
     assert [finding.part for finding in check_others(told, NOON_MS)] == ["pools"]

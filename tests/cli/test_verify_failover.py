@@ -108,6 +108,7 @@ class Path:
         self.loses, self.now_s, self.moved_s, self.owner, self.attempts = loses, 0.0, -100.0, "gw-a", []
         monkeypatch.setattr(drill, "ask_leader", self.move)
         monkeypatch.setattr(drill, "status_now", self.status)
+        monkeypatch.setattr("orchestrator.client.status.status_now", self.status)
 
     def now(self):
         return self.now_s

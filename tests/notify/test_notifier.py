@@ -35,7 +35,7 @@ class Site:
         file.chmod(0o600)
 
     def show(self, word, owner="gw-a", dead=(), condition=None, pools=("web",)):
-        conditions = [{"type": condition}] if condition else []
+        conditions = [{"type": condition, "message": ""}] if condition else []
         pool = {"state": "ActiveHealthy", "owner": owner, "conditions": conditions, "last_move": {"cause": "bfd down"}}
         gateway = {"drained": False, "leaving": False, "not_ready": [], "evidence": {}}
         self.status = {

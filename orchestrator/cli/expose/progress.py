@@ -10,11 +10,11 @@ from pathlib import Path
 from fsm.availability import blocks
 from fsm.records import PathFault, PoolSpec
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortRule
-from fsm.types import SERVICE_ABSENT, Probe
+from fsm.types import SERVICE_ABSENT, NotReady, Probe
 from orchestrator.cli.environment import CliError, Environment, Exit
 from orchestrator.client.status import status_now
-from orchestrator.intent.exposures import Json
-from orchestrator.status.verdict import UNCHECKED, Word, verdict
+from orchestrator.status.document import FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
+from orchestrator.status.verdict import UNCHECKED, Word, trouble, verdict
 
 POLL_S = 0.5
 SETTLE_S = 6.0
@@ -38,25 +38,30 @@ class Outcome:
     reasons: tuple[str, ...] = ()
     owner: str | None = None
     standby: str | None = None
-    faults: tuple[tuple[str, Json], ...] = ()
+    faults: tuple[tuple[str, FaultStatus], ...] = ()
     service_failing: bool = False
     absent: str = ""
     """On which gateways the service does not work although that is no fault, and why."""
+    settling: bool = False
+    """A gateway is about to become ready: it only waits for its probes to settle."""
 
 
-def find(status: Json, name: str) -> Json | None:
+def find(status: Status, name: str) -> PoolStatus | None:
     """Return the status of the pool with this name, if it exists."""
     return next((pool for pool in status["pools"] if pool["name"] == name), None)
 
 
-def outcome(status: Json, spec: PoolSpec) -> Outcome:
+def outcome(status: Status, spec: PoolSpec) -> Outcome:
     """Determine from the site's status whether the pool's port forward works. Other pools' faults are ignored."""
-    pool, stated = find(status, spec.name), {"port_mappings": spec.port_mappings, "forwards": spec.forwards}
-    if pool is None or not all(_shows(pool.get(key, []), rules) for key, rules in stated.items()):
+    pool = find(status, spec.name)
+    mapped = pool is not None and _shows(pool.get("port_mappings", []), spec.port_mappings)
+    if pool is None or not (mapped and _shows(pool.get("forwards", []), spec.forwards)):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
-    edges, gateways = (list(_hosts(status[role], spec)) for role in ("edges", "gateways"))
+    edges = [x | {"faults": _faults(x, spec)} for x in status["edges"] if x["group"] == spec.gateway_ref]
+    gateways = [x | {"faults": _faults(x, spec)} for x in status["gateways"] if x["group"] == spec.gateway_ref]
     judged = verdict(status | {"pools": [pool], "edges": edges, "gateways": gateways})
-    faults = tuple((host["name"], fault) for host in (*edges, *gateways) for fault in host["faults"])
+    hosts: list[HostStatus] = [*edges, *gateways]
+    faults = tuple((host["name"], fault) for host in hosts for fault in host["faults"])
     check = pool.get("health_check", Probe.UNKNOWN if spec.checked else Probe.PASSING)
     on_path = {pool["owner"], *(edge["name"] for edge in edges)}
     if check == Probe.FAILING or any(h in on_path and (f["certain"] or f["kind"] == "dropped") for h, f in faults):
@@ -66,24 +71,23 @@ def outcome(status: Json, spec: PoolSpec) -> Outcome:
         state = State.SERVED if confirmed and judged["word"] in (Word.OK, Word.DEGRADED) else State.PENDING
     reasons = tuple(judged["reasons"]) or (() if state is State.SERVED else (judged["text"],))
     absent = next((each["message"] for each in pool["conditions"] if each["type"] == SERVICE_ABSENT), "")
-    return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING, absent)
+    settling = any(trouble(each) and each.get("not_ready_codes") == [NotReady.PROBES_SETTLING] for each in gateways)
+    return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING, absent, settling)
 
 
-def _shows(shown: Sequence[Json], rules: Sequence[PortRule]) -> bool:
+def _shows(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
     """Return whether the status lists exactly these rules. An older orchestrator omits the fields that it lacks."""
     return len(shown) == len(rules) and all(
         asdict(rule) | each == asdict(rule) for each, rule in zip(shown, rules, strict=True)
     )
 
 
-def _hosts(hosts: list[Json], spec: PoolSpec) -> Iterator[Json]:
-    for host in hosts:
-        if host["group"] == spec.gateway_ref:
-            own = [x for x in host["faults"] if blocks(PathFault("", "", tuple(x["prefixes"])), spec.addresses)]
-            yield host | {"faults": own}
+def _faults(host: HostStatus, spec: PoolSpec) -> list[FaultStatus]:
+    """Return the host's faults that concern the pool."""
+    return [x for x in host.get("faults", []) if blocks(PathFault("", "", tuple(x["prefixes"])), spec.addresses)]
 
 
-def polls(env: Environment, config: Path | None, wait_s: float) -> Iterator[Json]:
+def polls(env: Environment, config: Path | None, wait_s: float) -> Iterator[Status]:
     """Yield the site's status every POLL_S for `wait_s`. Raises CliError if it is unavailable at the end."""
     until_s = env.clock.now() + wait_s
     while True:
@@ -96,11 +100,6 @@ def polls(env: Environment, config: Path | None, wait_s: float) -> Iterator[Json
         if env.clock.now() >= until_s:
             return
         asyncio.run(env.clock.sleep(POLL_S))
-
-
-def await_outcome(env: Environment, config: Path | None, spec: PoolSpec, wait_s: float) -> Outcome:
-    """Wait until the pool is served or clearly down, or `wait_s` has passed."""
-    return await_outcomes(env, config, [spec], wait_s)[0]
 
 
 def await_outcomes(env: Environment, config: Path | None, specs: Sequence[PoolSpec], wait_s: float) -> list[Outcome]:
@@ -118,8 +117,7 @@ def await_outcomes(env: Environment, config: Path | None, specs: Sequence[PoolSp
 
 
 def _is_changing(before: Outcome, now: Outcome) -> bool:
-    starting = now.state is State.SERVED and any(each.endswith("probes not settled") for each in now.reasons)
-    return starting or now.state is State.PENDING or now.state is not before.state
+    return (now.state is State.SERVED and now.settling) or now.state is State.PENDING or now.state is not before.state
 
 
 def check_text(spec: PoolSpec, forward: Forward) -> str:

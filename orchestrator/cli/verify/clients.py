@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address
 
@@ -16,13 +16,14 @@ from fsm.listing import few
 from orchestrator.cli.environment import CliError, Exit
 from orchestrator.cli.verify import application
 from orchestrator.cli.verify.application import Protocol, Reply
-from orchestrator.cli.verify.drill import Json, Knocks, knocking
+from orchestrator.cli.verify.drill import Knocks, knocking
+from orchestrator.status.document import PoolStatus
 
 Service = tuple[str, int]
 """A TCP address and port. The unspecified address stands for the edge's own."""
 
 
-def default_pools(pools: list[Json]) -> list[Json]:
+def default_pools(pools: list[PoolStatus]) -> list[PoolStatus]:
     """Return the pools to test if none is named: those of `bgplb expose`, or the only one."""
     if not pools:
         raise CliError(Exit.NOT_FOUND, "there is no pool to test; publish a service with 'bgplb expose'")
@@ -32,7 +33,7 @@ def default_pools(pools: list[Json]) -> list[Json]:
     return exposed or pools
 
 
-def exposed_service(pool: Json) -> Service | None:
+def exposed_service(pool: PoolStatus) -> Service | None:
     """Return the public (address, port) of the pool's first TCP port forward, or None.
 
     Forwards whose health check tests only the host are skipped, because their port may be closed.
@@ -49,11 +50,13 @@ def exposed_service(pool: Json) -> Service | None:
     return None
 
 
-def application_probe(pool: Json, attempts: Knocks, protocol: Protocol) -> Callable[[], Reply] | None:
+def application_probe(pool: PoolStatus, attempts: Knocks, protocol: Protocol) -> Callable[[], Reply] | None:
     """Return a function that asks the application to which `attempts` connect for an answer, if they connect at all.
 
     With AUTO, that is the pool's HTTP health check if it tests this port, or else the port's usual protocol.
     """
+    import msgspec
+
     from fsm.records import HealthCheck
 
     if attempts.service is None:
@@ -62,17 +65,16 @@ def application_probe(pool: Json, attempts: Knocks, protocol: Protocol) -> Calla
     if protocol is not Protocol.AUTO:
         return partial(application.ask, address, port, protocol, attempts.namespace)
     forwards = [x for x in pool.get("forwards", ()) if x["protocol"] == "tcp" and x["port"] <= port <= x["end_port"]]
-    check = pool.get("health_check_spec", {})
-    if check.get("path") and check["port"] == port and check["address"] in (address, *(x["address"] for x in forwards)):
-        known = {each.name: check[each.name] for each in fields(HealthCheck) if each.name in check}
-        return partial(application.run_check, replace(HealthCheck(**known), address=address), attempts.namespace)
+    check = msgspec.convert(pool.get("health_check_spec"), HealthCheck | None)
+    if check and check.path and check.port == port and check.address in (address, *(x["address"] for x in forwards)):
+        return partial(application.run_check, replace(check, address=address), attempts.namespace)
     # A forwarded port may be a disguise, such as SSH on 443, so the target's port decides if it is a system port.
     targets = [port - x["port"] + x["to_port"] for x in forwards]
     guessed = application.guess(*(targets if any(target < 1024 for target in targets) else (*targets, port)))
     return partial(application.ask, address, port, guessed, attempts.namespace, guessed=True)
 
 
-def is_edge_of(pool: Json) -> bool:
+def is_edge_of(pool: PoolStatus) -> bool:
     """Return whether this host is an edge with a tunnel to the gateway that owns the pool."""
     with closing(RtnetlinkReader(None)) as reader:
         return any(link.alias == f"{ALIAS_PREFIX}{pool['owner']}" for link in reader.read_links().values())

@@ -31,6 +31,7 @@ from orchestrator.cli.verify.reports import (
     write,
 )
 from orchestrator.client.status import status_now
+from orchestrator.status.document import EdgeStatus, PoolStatus, Status
 
 STANDBY_WITHIN_S = 30
 """How long a test without arguments waits for a gateway that is starting to become a standby."""
@@ -189,14 +190,14 @@ def failover(
 
 
 def _testable(
-    env: Environment, config: Path | None, status: drill.Json, names: list[str], *, named: bool
-) -> tuple[list[drill.Json], list[str]]:
+    env: Environment, config: Path | None, status: Status, names: list[str], *, named: bool
+) -> tuple[list[PoolStatus], list[str]]:
     """Return the pools among `names` that can be tested, and a remark on those that were set up without a standby.
 
     Raises CliError if a fault prevents a test, or if nothing is left. Unless the pool was `named`, a gateway that is
     starting is waited for.
     """
-    pools, skipped, refused = list[drill.Json](), dict[str, str](), list[str]()
+    pools, skipped, refused = list[PoolStatus](), dict[str, str](), list[str]()
     for pool in (each for each in status["pools"] if each["name"] in names):
         why = obstacle(pool, status["gateways"])
         if why is not None and why.kind is Kind.TRANSIENT and not named and not refused:
@@ -215,7 +216,7 @@ def _testable(
     return pools, [f"no failover of {few(skipped)}"] if skipped else []
 
 
-def _await_standby(env: Environment, config: Path | None, name: str) -> drill.Json:
+def _await_standby(env: Environment, config: Path | None, name: str) -> Status:
     """Return the status of one pool once it can be tested, waiting cannot help, or STANDBY_WITHIN_S has passed."""
     until_s, announced = env.clock.now() + STANDBY_WITHIN_S, False
     while True:
@@ -229,7 +230,7 @@ def _await_standby(env: Environment, config: Path | None, name: str) -> drill.Js
         asyncio.run(env.clock.sleep(AGAIN_S))
 
 
-def _confirm(pools: list[drill.Json], *, unplanned: bool, yes: bool) -> None:
+def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool) -> None:
     """Warn about what the test disrupts, and ask unless `yes`. Without a terminal, only `unplanned` needs an answer."""
     reset = [
         pool["name"]
@@ -249,7 +250,7 @@ def _confirm(pools: list[drill.Json], *, unplanned: bool, yes: bool) -> None:
 
 
 def _start_client(
-    stack: ExitStack, pool: drill.Json, service: clients.Service | None, edges: list[drill.Json]
+    stack: ExitStack, pool: PoolStatus, service: clients.Service | None, edges: list[EdgeStatus]
 ) -> tuple[drill.Knocks, str]:
     """Keep opening TCP connections to `service` (on an edge, by default the pool's public port) until `stack` closes.
 

@@ -6,7 +6,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
-from typing import Any
 from xml.etree import ElementTree
 
 from dataplane.host.programs import start_script
@@ -16,9 +15,9 @@ from orchestrator.cli.verify.application import Reply, Result
 from orchestrator.cli.verify.picture import Point, Scene, draw
 from orchestrator.cli.verify.readiness import obstacle
 from orchestrator.client.requests import ask_leader
-from orchestrator.client.status import POLL_S, status_now
+from orchestrator.client.status import status_now, wait_for_pool
+from orchestrator.status.document import PoolStatus
 
-Json = dict[str, Any]
 EVERY_MS = 10
 REASON = "drill: bgplb verify failover"
 SETTLED_WITHIN_S = 90.0
@@ -106,26 +105,18 @@ class Drill:
         self.steps.append(Step(name, text, ok))
         self.tell(self.steps[-1])
 
-    def look(self) -> Json:
+    def look(self) -> PoolStatus:
         """Fetch the pool's current status. Raises CliError."""
-        found: Json = status_now(self.env, self.pool, self.config, None)
-        pool: Json = found["pools"][0]
-        return pool
+        return status_now(self.env, self.pool, self.config, None)["pools"][0]
 
-    def wait(self, good: Callable[[Json], bool], what: str) -> Json:
+    def wait(self, good: Callable[[PoolStatus], bool], what: str) -> PoolStatus:
         """Poll until the pool's status satisfies `good`, and return it. On timeout, raises CliError naming `what`."""
-        until_s = self.env.clock.now() + SETTLED_WITHIN_S
-        while not good(pool := self.look()):
-            if self.env.clock.now() > until_s:
-                now = f"it is {pool['state']} at {pool['owner']}, standby {pool['standby'] or 'none'}"
-                raise CliError(Exit.TIMED_OUT, f"pool {self.pool}: {what} took over {SETTLED_WITHIN_S:.0f} s; {now}")
-            self.pause(POLL_S)
-        return pool
+        return wait_for_pool(self.env, self.config, self.pool, good, what, SETTLED_WITHIN_S)
 
     def run(self, *, unplanned: bool) -> None:
         """Move the pool to its standby and back. With `unplanned`, a simulated failure causes the move back."""
         before = self.look()
-        first, other = before["owner"], before["standby"]
+        first, other = str(before["owner"]), str(before["standby"])
         if why := obstacle(before, []):
             raise CliError(Exit.REFUSED, f"pool {self.pool} {why.text}: test not started; see 'bgplb status'")
         self.background = loss.Background(self._sample(BASELINE_S))
@@ -228,7 +219,7 @@ class Drill:
         self.wait(lambda pool: settled(pool) and pool["owner"] == first, f"the move back to {first}")
 
 
-def settled(pool: Json) -> bool:
+def settled(pool: PoolStatus) -> bool:
     """Return True if the pool is healthy and has a standby, so that a drill is safe."""
     return pool["state"] == "ActiveHealthy" and pool["standby"] is not None
 

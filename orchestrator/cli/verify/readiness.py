@@ -2,11 +2,9 @@
 
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
 
 from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, UNSERVED_CONDITIONS, Judgement, PoolState
-
-Json = dict[str, Any]
+from orchestrator.status.document import GatewayStatus, PoolStatus
 
 
 class Kind(Enum):
@@ -27,7 +25,7 @@ class Obstacle:
     text: str
 
 
-def obstacle(pool: Json, gateways: list[Json]) -> Obstacle | None:
+def obstacle(pool: PoolStatus, gateways: list[GatewayStatus]) -> Obstacle | None:
     """Return why the pool's failover cannot be tested now, or None if it can."""
     conditions = {each["type"]: each["message"] for each in pool["conditions"]}
     if outage := next((message for kind, message in conditions.items() if kind in UNSERVED_CONDITIONS), None):
@@ -49,6 +47,6 @@ def obstacle(pool: Json, gateways: list[Json]) -> Obstacle | None:
     return Obstacle(kind, "has no standby" + (f" ({conditions['NoStandby']})" if "NoStandby" in conditions else ""))
 
 
-def _may_become_ready(gateway: Json, pool: Json) -> bool:
+def _may_become_ready(gateway: GatewayStatus, pool: PoolStatus) -> bool:
     out_of_service = gateway["drained"] or gateway["leaving"] or gateway["name"] in pool.get("service_lost_on", ())
     return gateway["agent"] == "fresh" and gateway["judgement"] != Judgement.DEAD and not out_of_service

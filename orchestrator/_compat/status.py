@@ -1,0 +1,23 @@
+"""Released names of the status readers that have no successor."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from fsm.records import PoolSpec
+from orchestrator.cli.expose.progress import Outcome, await_outcomes
+from orchestrator.client.environment import Environment
+from orchestrator.client.history import history_now
+
+Json = dict[str, Any]
+Entry = Mapping[str, Any]
+
+
+def await_outcome(env: Environment, config: Path | None, spec: PoolSpec, wait_s: float) -> Outcome:
+    """Wait until the pool is served or clearly down, or `wait_s` has passed."""
+    return await_outcomes(env, config, [spec], wait_s)[0]
+
+
+def read_dump(env: Environment, config: Path | None, history: int) -> Json:
+    """Fetch the `fsm dump` document for all pools, with the last `history` moves of each."""
+    return history_now(env, history, None, config)

@@ -1,3 +1,0 @@
-"""Moved to `orchestrator.client.requests`."""
-
-from orchestrator.client.requests import *  # noqa: F403

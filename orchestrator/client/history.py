@@ -1,0 +1,63 @@
+"""Reads the state machines of a site, and their history."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.sources import look
+
+if TYPE_CHECKING:
+    from orchestrator.config.cli import CliConfig
+    from orchestrator.store.port import KeyValue, Store
+
+WHOLE_HISTORY = 200
+"""History entries that etcd keeps per pool."""
+
+
+def history_now(
+    env: Environment, newest: int, pool: str | None = None, config: Path | None = None, socket: Path | None = None
+) -> dict[str, Any]:
+    """Fetch the `fsm dump` document from etcd or a local daemon. Raises BgplbError.
+
+    It has each pool's state and last `newest` moves, and the last `newest` operator requests.
+    """
+    request = {"cmd": "dump", "history": newest}
+    return look(env, config, socket, request, lambda store, cli: _read(env, store, cli, pool, newest))
+
+
+def whole_history(env: Environment, config: Path | None, pool: str | None = None) -> dict[str, Any]:
+    """Fetch the `fsm dump` document with all stored history. Raises BgplbError, also if only an agent answers."""
+    dump = history_now(env, WHOLE_HISTORY, pool, config)
+    if "machine" in dump:
+        raise BgplbError(ExitCode.UNREACHABLE, f"{dump['instead']}; only etcd has the history")
+    return dump
+
+
+async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | None, history: int) -> dict[str, Any]:
+    from fsm.places import MachinePlace, SpecPlace
+    from orchestrator.status import view
+    from orchestrator.status.egress import node_prefixes
+    from orchestrator.store.keys import DELETED_POOL_KIND, EGRESS_POLICY_KIND, Keys
+
+    keys = Keys(cli.etcd.prefix)
+    began = env.clock.now()
+    snapshot = await store.list(keys.machines_prefix)
+    items: dict[str, KeyValue] = {kv.key: kv for kv in snapshot.items}
+    for key in list(items) if history else ():
+        parsed = keys.parse(key)
+        if isinstance(parsed, MachinePlace) and pool in (None, parsed.name):
+            entries = await store.list(keys.history_prefix(parsed.type, parsed.name))
+            items |= {kv.key: kv for kv in entries.items}
+    for prefix in (keys.specs_prefix, *([keys.requests_prefix] if history else [])):
+        items |= {kv.key: kv for kv in (await store.list(prefix)).items}
+    if any(key.startswith(f"{keys.specs_prefix}{EGRESS_POLICY_KIND}/") for key in items):
+        for prefix in node_prefixes(keys):
+            items |= {kv.key: kv for kv in (await store.list(prefix)).items}
+    tombstones = keys.below(SpecPlace, DELETED_POOL_KIND)
+    deleted = {key.removeprefix(tombstones).rpartition(".")[0] for key in items if key.startswith(tombstones)}
+    for name in deleted if history else ():
+        if name and pool in (None, name):
+            items |= {kv.key: kv for kv in (await store.list(keys.history_prefix("pool", name))).items}
+    age_ms = round((env.clock.now() - began) * 1000)
+    return view.dump(items, keys, revision=snapshot.revision, age_ms=age_ms, history=history, pool=pool)

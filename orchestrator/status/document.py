@@ -1,0 +1,363 @@
+"""The types of the status document, which `bgplb status -o json` prints, and of the transitions in a pool's history.
+
+A key is `NotRequired` if it is left out when empty, or if an agent or an earlier release omits it. Messages are for
+people: programs decide on the codes beside them. A type that mirrors a record in `fsm.records` is documented there.
+"""
+
+from enum import StrEnum
+from typing import NotRequired, Required, TypedDict
+
+SCHEMA = 1
+
+
+class ReasonCode(StrEnum):
+    """The kind of a verdict's reason, unless it reports a pool's condition."""
+
+    PROBLEM = "Problem"
+    HOST_WARNING = "HostWarning"
+    EDGE_NOT_REPORTING = "EdgeNotReporting"
+    EDGE_PROBLEM = "EdgeProblem"
+    PATH_FAULT = "PathFault"
+    PATH_UNPROVEN = "PathUnproven"
+    TCP_PROBE_FAILING = "TcpProbeFailing"
+    GATEWAY_DEAD = "GatewayDead"
+    GATEWAY_NOT_READY = "GatewayNotReady"
+    ETCD_MEMBER_DOWN = "EtcdMemberDown"
+    ORCHESTRATOR_NOT_REPORTING = "OrchestratorNotReporting"
+    NO_LEADER = "NoLeader"
+    POOL_HELD = "PoolHeld"
+    EGRESS_UNCONFIRMED = "EgressUnconfirmed"
+
+
+class ConditionStatus(TypedDict):
+    """A `Condition` of a pool. `type` and `reason` are codes."""
+
+    type: str
+    reason: str
+    message: str
+
+
+class FlowStatus(TypedDict):
+    """A `Flow`."""
+
+    bytes: int
+    packets: int
+    drops: int | None
+    bits_per_s: int
+    packets_per_s: float
+    drops_per_s: float | None
+
+
+class TrafficStatus(TypedDict):
+    """A `PoolTraffic`. A pool's is the sum over its edges, which is `partial` if some do not report."""
+
+    inbound: FlowStatus | None
+    outbound: FlowStatus | None
+    partial: NotRequired[bool]
+    owner: NotRequired["TrafficStatus | None"]
+
+
+class RouteStatus(TypedDict):
+    """A pool's route as one edge acknowledges it. `phase` is installed, withdrawn, pending, removed or unknown."""
+
+    epoch: int
+    owner: str | None
+    phase: str
+
+
+_MoveOrigin = TypedDict("_MoveOrigin", {"from": str}, total=False)
+
+
+class MoveStatus(_MoveOrigin, total=False):
+    """A pool's last move, with the duration of each phase that was measured."""
+
+    to: str
+    epoch: int
+    event: str
+    cause: str
+    evidence: dict[str, str]
+    started_ms: int
+    detect_ms: float
+    order_ms: float
+    withdraw_ms: float
+    peer_move_ms: float
+    outage_estimate_ms: float
+    outage_estimate_plus_minus_ms: int | None
+
+
+class SupersededPlan(TypedDict):
+    """A failover that an edge carried out before the leader's newer assignment, `by_epoch`, reached it."""
+
+    epoch: int
+    target: str
+    edge: str
+    by_epoch: int
+    at: str | None
+
+
+class PortRuleStatus(TypedDict):
+    """A `PortRule`."""
+
+    address: str
+    protocol: str
+    port: int
+    end_port: int
+    to: str
+
+
+class ForwardStatus(PortRuleStatus):
+    """A `Forward`."""
+
+    to_port: int
+    masquerade: bool
+    check: str
+    udp_request: NotRequired[str]
+    check_interval_s: NotRequired[int]
+
+
+class PoolHealth(TypedDict, total=False):
+    """The part of a pool's status that is derived from the agents' reports; see `Availability.of_pool`."""
+
+    conditions: Required[list[ConditionStatus]]
+    owner_judgement: str | None
+    observed: bool
+    session_addresses: list[str]
+    health_check_spec: dict[str, str | int | bool]
+    health_check: str
+    service_expected_on: list[str]
+    service_lost_on: list[str]
+    client_address_needs: str
+
+
+class PoolStatus(PoolHealth):
+    """One pool. An agent's own status has no `group`, and its `state` describes only that host."""
+
+    name: str
+    group: str | None
+    state: str
+    owner: str | None
+    target: str | None
+    standby: str | None
+    epoch: int
+    since: str | None
+    cause: str
+    prefixes: list[str]
+    edges: dict[str, RouteStatus]
+    last_move: MoveStatus | None
+    superseded: SupersededPlan | None
+    port_mappings: NotRequired[list[PortRuleStatus]]
+    forwards: NotRequired[list[ForwardStatus]]
+    traffic: NotRequired[TrafficStatus | None]
+
+
+class FaultStatus(TypedDict):
+    """A `PathFault`. `kind` is its code."""
+
+    kind: str
+    detail: str
+    prefixes: list[str]
+    certain: bool
+    fix: str
+    mapping: NotRequired[str]
+
+
+class HostStatus(TypedDict):
+    """What gateways and edges have in common. `agent` is the state of the heartbeat: fresh, stale or expired."""
+
+    name: str
+    group: str | None
+    agent: str
+    faults: NotRequired[list[FaultStatus]]
+    unproven: NotRequired[list[str]]
+    traffic: NotRequired[TrafficStatus | None]
+
+
+class SyncStatus(TypedDict):
+    """A `SyncReport`."""
+
+    peers: dict[str, str]
+    unencrypted: list[str]
+
+
+class GatewayStatus(HostStatus):
+    """One gateway. `not_ready_codes` has a `NotReady` value for each message in `not_ready`.
+
+    In a gateway's own status, the code of a failed precondition is its name.
+    """
+
+    ready: bool
+    not_ready: list[str]
+    not_ready_codes: NotRequired[list[str]]
+    session: str
+    probe: str
+    judgement: str
+    edges: dict[str, str]
+    evidence: dict[str, str]
+    drained: bool
+    leaving: bool
+    conntrack_sync: NotRequired[SyncStatus | None]
+    carries: list[str]
+
+
+class ObservationStatus(TypedDict):
+    """A `GatewayWitness`: one gateway as one edge sees it."""
+
+    session: str
+    probe: str
+    missed: int
+    settled: bool
+    full_size: str
+    new_connections: NotRequired[str]
+    reason: str
+    family: str
+    lossy: NotRequired[bool]
+    congested: NotRequired[bool]
+    awaited: NotRequired[bool]
+    ipv4: NotRequired["ObservationStatus | None"]
+    ipv6: NotRequired["ObservationStatus | None"]
+
+
+class TunnelStatus(TypedDict):
+    """A `TunnelTelemetry`."""
+
+    rtt_ms: float | None
+    jitter_ms: float | None
+    loss_percent: float | None
+    handshake_age_s: int | None
+    bgp: str | None
+    bfd: str | None
+
+
+class EdgeStatus(HostStatus):
+    """One edge."""
+
+    bird: str
+    highest_epoch: int | None
+    mtu: NotRequired[int]
+    gateways: dict[str, ObservationStatus]
+    problems: list[str]
+    tunnels: NotRequired[dict[str, TunnelStatus]]
+
+
+class DaemonStatus(TypedDict):
+    """An `AgentRecord`: a registered agent or orchestrator."""
+
+    role: str
+    name: str
+    agent: str
+    version: str
+    certificate_ends: str | None
+    manifests: str | None
+    refuses: NotRequired[str]
+
+
+class OrchestratorStatus(TypedDict):
+    """An orchestrator that is registered, or that disappeared without being removed."""
+
+    name: str
+    agent: str
+    gone_since: str | None
+
+
+class PolicyGroup(TypedDict):
+    """The egress policies in one state, and the message of the first."""
+
+    policies: list[str]
+    message: str
+
+
+class EgressStatus(TypedDict):
+    """A summary of the egress policies. `unconfirmed` groups those that are not confirmed to work by state."""
+
+    policies: int
+    no_way_out: list[str]
+    no_node: list[str]
+    served: NotRequired[int]
+    unconfirmed: NotRequired[dict[str, PolicyGroup]]
+
+
+class WarningStatus(TypedDict):
+    """A `HostWarning`. `kind` is its code."""
+
+    host: str
+    kind: str
+    detail: str
+    fix: str
+    urgent: bool
+
+
+class StoreStatus(TypedDict):
+    """The etcd snapshot behind the document. `age_ms` is negative until a daemon has read etcd."""
+
+    revision: int | None
+    age_ms: int
+    generation: str | None
+
+
+class EtcdStatus(TypedDict):
+    """The number of etcd members, and those that do not answer."""
+
+    members: int
+    silent: list[str]
+
+
+class RawStatus(TypedDict):
+    """The status as a daemon serves it. An agent's has `machine` (`role` and `name`), and covers only its host.
+
+    `problem_codes` has a `ReasonCode` for each message in `problems`. `instead` says why etcd was not the source.
+    """
+
+    schema: int
+    machine: NotRequired[dict[str, str]]
+    store: StoreStatus
+    leader: dict[str, str | None] | None
+    orchestrators: NotRequired[list[OrchestratorStatus]]
+    agents: NotRequired[list[DaemonStatus]]
+    pools: list[PoolStatus]
+    gateways: list[GatewayStatus]
+    edges: list[EdgeStatus]
+    tenants: NotRequired[EgressStatus]
+    unreadable_pools: NotRequired[list[str]]
+    problems: NotRequired[list[str]]
+    problem_codes: NotRequired[list[str]]
+    warnings: NotRequired[list[WarningStatus]]
+    notes: NotRequired[list[str]]
+    etcd: NotRequired[EtcdStatus]
+    instead: NotRequired[str]
+
+
+class Verdict(TypedDict):
+    """The site's overall health. `reason_codes` has a `ReasonCode` or a pool condition's type for each of `reasons`."""
+
+    word: str
+    text: str
+    cause: str
+    reasons: list[str]
+    reason_codes: list[str]
+    notes: list[str]
+
+
+class Status(RawStatus):
+    """The status with its verdict."""
+
+    verdict: Verdict
+
+
+_FromState = TypedDict("_FromState", {"from": str})
+
+
+class Transition(_FromState):
+    """A `HistoryEntry`. `begins` marks the first transition of a move or hold, whose cause applies to the rest."""
+
+    seq: int
+    to: str
+    begins: bool
+    event: str
+    cause: str
+    evidence: dict[str, str]
+    epoch: int
+    owner: str | None
+    target: str | None
+    at: str | None
+    revision: int
+    phases_ms: dict[str, float]

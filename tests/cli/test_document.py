@@ -1,0 +1,257 @@
+"""The status document matches its types, and no reader decides on the wording of its messages."""
+
+import asyncio
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any
+
+import msgspec
+import pytest
+
+from fsm.records import (
+    AgentRecord,
+    Condition,
+    EdgeReport,
+    GatewayDrain,
+    NodePoolReport,
+    NodeReport,
+    PathFault,
+    PoolSpec,
+    Precondition,
+)
+from fsm.records.forwarding import Forward, PortMapping
+from fsm.records.host import HostWarning
+from fsm.records.specs import HealthCheck
+from fsm.records.sync import SyncReport
+from fsm.records.telemetry import Flow, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
+from fsm.types import NotReady
+from fsm.witness import view_gateway
+from orchestrator.agents import local_status
+from orchestrator.cli.expose.progress import outcome
+from orchestrator.cli.verify.readiness import obstacle
+from orchestrator.client.status import status_now
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.daemon.process import VERSION
+from orchestrator.doctor.daemons import CURES, check_daemon
+from orchestrator.doctor.members import check_others
+from orchestrator.kube.status import peer
+from orchestrator.notify.changes import Snapshot, observe
+from orchestrator.status.document import RawStatus, Status
+from orchestrator.status.host_warnings import add_host_warnings
+from orchestrator.status.telemetry import add_local_telemetry
+from orchestrator.status.verdict import displayed_states, with_verdict
+from orchestrator.status.view import known_from
+from orchestrator.store.records import decode
+from tests.cli.stand_ins import KEYS, NOON_MS, POOL, Stage
+from tests.cli.test_commands import serving
+from tests.cli.test_sources import edge, says
+from tests.cli.test_verdict import DEAD, UP, seen
+from tests.cli.test_view import put_pool, status
+
+MESSAGES = {"not_ready", "problems", "notes", "unproven", "detail", "message", "cause", "refuses"}
+TRAFFIC = PoolTraffic(Flow(1, 2, 3, 4, 5.0, 6.0), Flow(1, 2, None, 4, 5.0, None))
+DISK_FULL = HostWarning("disk", "the disk is full", "delete something", urgent=True)
+FAULT = PathFault("dropped", "chain x drops", ("192.0.2.0/26",), fix="ufw allow")
+
+
+def assert_conforms(document: object, type_: Any) -> None:
+    """Fail for a missing key or a wrong type, and for an undeclared key, which the conversion would drop."""
+    plain = json.loads(json.dumps(document))
+    assert msgspec.convert(plain, type_) == plain
+
+
+def reworded(value: Any, key: str = "") -> Any:
+    """Replace every message in a document by an unrelated text."""
+    if isinstance(value, dict):
+        return {name: reworded(inner, name) for name, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [reworded(inner, key) for inner in value]
+    return sha256(value.encode()).hexdigest()[:12] if key in MESSAGES and isinstance(value, str) and value else value
+
+
+def without_codes(value: Any) -> Any:
+    """Return the document as a daemon of 0.3.0 sends it."""
+    if isinstance(value, dict):
+        return {name: without_codes(inner) for name, inner in value.items() if not name.endswith("_codes")}
+    return [without_codes(inner) for inner in value] if isinstance(value, list) else value
+
+
+def pool_spec(stage: Stage) -> PoolSpec:
+    return decode(stage.server.items[KEYS.spec("EIPPool", POOL)].value, PoolSpec)
+
+
+def settling(stage: Stage) -> None:
+    seen(stage, gw_a=UP, gw_b=replace(UP, settled=False))
+    put_pool(stage, standby=None)
+
+
+def dead_standby(stage: Stage) -> None:
+    seen(stage, gw_a=UP, gw_b=DEAD)
+    put_pool(stage, standby=None, conditions=(Condition("NoStandby", "NobodyReady", "gw-b: probes not settled"),))
+
+
+def held(stage: Stage) -> None:
+    put_pool(stage, state="Held", cause="hold by root: fibre work")
+
+
+def blocked(stage: Stage) -> None:
+    stage.put(KEYS.observed_base("edge", "edge-1"), EdgeReport("i", {"gw-a": UP, "gw-b": UP}, faults=(FAULT,)))
+
+
+def warned(stage: Stage) -> None:
+    warnings = DISK_FULL, HostWarning("conntrack", "the table is 80 % full", "enlarge it")
+    stage.put(KEYS.agent("node", "gw-b"), AgentRecord("gw-b", "node", "i", "0.1.0", warnings=warnings))
+    stage.put(KEYS.observed_base("node", "gw-b"), NodeReport("i", ready=True, problems=("bird: no answer",)))
+
+
+def unproven(stage: Stage) -> None:
+    seen(stage, gw_a=replace(UP, new_connections="unknown"), gw_b=UP)
+
+
+SITUATIONS: dict[Callable[[Stage], None], list[str]] = {
+    settling: ["GatewayNotReady"],
+    dead_standby: ["GatewayDead"],
+    held: ["PoolHeld"],
+    blocked: ["PathFault"],
+    warned: ["Problem", "HostWarning"],
+    unproven: ["TcpProbeFailing", "PathUnproven"],
+}
+"""With the reason codes of the verdict."""
+
+
+def decisions(raw: RawStatus, spec: PoolSpec) -> dict[str, object]:
+    """What each reader concludes from a status, without the texts that it passes on."""
+    found = with_verdict(raw)
+    forward, why = outcome(found, spec), obstacle(found["pools"][0], found["gateways"])
+    findings = list(check_others(found, NOON_MS))
+    return {
+        "verdict": (found["verdict"]["word"], found["verdict"]["reason_codes"], displayed_states(found)),
+        "expose": (forward.state, forward.settling, forward.service_failing),
+        "verify": why and why.kind,
+        "doctor": [(each.part, each.word, each.cure) for each in findings],
+        "notify": observe(found, Snapshot(), NOON_MS).snapshot,
+    }
+
+
+@pytest.mark.parametrize(("situation", "codes"), SITUATIONS.items())
+def test_each_reason_has_its_code(on_stage: Stage, situation: Callable[[Stage], None], codes: list[str]) -> None:
+    situation(on_stage)
+    found = status_now(on_stage.environment, None, None, None)
+    assert found["verdict"]["reason_codes"] == codes
+    assert len(found["verdict"]["reasons"]) == len(codes)
+    assert_conforms(found, Status)
+
+
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_rewording_the_messages_changes_no_decision(on_stage: Stage, situation: Callable[[Stage], None]) -> None:
+    situation(on_stage)
+    original, spec = status(on_stage), pool_spec(on_stage)
+    assert reworded(original) != original
+    assert decisions(reworded(original), spec) == decisions(original, spec)
+
+
+@pytest.mark.parametrize("released", [False, True], ids=["current daemon", "released daemon"])
+@pytest.mark.parametrize(("situation", "waits"), [(settling, True), (dead_standby, False)])
+def test_expose_waits_only_for_a_gateway_whose_probes_are_settling(
+    on_stage: Stage, situation: Callable[[Stage], None], waits: bool, released: bool
+) -> None:
+    situation(on_stage)
+    sent, socket = (without_codes if released else reworded)(status(on_stage)), on_stage.folder / "orch-1.sock"
+    with serving(socket, says(sent)):
+        assert outcome(status_now(on_stage.environment, None, None, socket), pool_spec(on_stage)).settling == waits
+
+
+def test_a_pool_of_a_daemon_that_names_no_group_keeps_its_gateways(on_stage: Stage) -> None:
+    sent, socket = without_codes(status(on_stage)), on_stage.folder / "orch-1.sock"
+    del sent["pools"][0]["group"]
+    with serving(socket, says(sent)):
+        found = status_now(on_stage.environment, POOL, None, socket)
+    assert [each["name"] for each in found["gateways"]] == ["gw-a", "gw-b"]
+
+
+def test_doctor_lists_a_host_warning_once(on_stage: Stage) -> None:
+    warned(on_stage)
+    texts = [each.text for each in check_others(with_verdict(status(on_stage)), NOON_MS)]
+    assert [sum(part in text for text in texts) for part in ("disk is full", "80 % full", "bird: no")] == [1, 1, 1]
+
+
+def local_gateway() -> RawStatus:
+    report = NodeReport("i", False, (Precondition("bird", False, "no answer"),), faults=(FAULT,), silent_edges=("e",))
+    pools = {POOL: NodePoolReport(7, announcing=True, answers=True, error="refused")}
+    return add_local_telemetry(local_status.gateway_status("gw-a", report, pools, []), {POOL: TRAFFIC}, TRAFFIC, {})
+
+
+@pytest.mark.parametrize("released", [False, True], ids=["current daemon", "released daemon"])
+def test_doctor_finds_the_fix_for_a_failed_precondition(on_stage: Stage, released: bool) -> None:
+    settings = {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
+    config = NodeAgentConfig.model_validate(settings | {"run_dir": str(on_stage.folder)})
+    warned_gateway = add_host_warnings(local_gateway(), [("gw-a", [DISK_FULL])])
+    sent = without_codes(local_gateway()) if released else reworded(warned_gateway)
+
+    async def version(_request: object) -> object:
+        return {"version": VERSION}
+
+    with serving(config.agent_socket, says(sent) | {"version": version}):
+        findings = asyncio.run(check_daemon("node-agent", config))
+    assert [each.cure for each in findings] == ["", CURES["bird"], FAULT.fix]
+
+
+def test_kubernetes_and_the_leader_decide_on_a_gateways_codes(on_stage: Stage) -> None:
+    on_stage.put(KEYS.spec("GatewayDrain", "gw-b"), GatewayDrain("gw-b", "new disks", "root"))
+
+    def drained_gateway():
+        known = known_from({}, on_stage.server.items, KEYS)
+        (group,) = known.groups().values()
+        view = view_gateway("gw-b", group, known.world(0.0))
+        return known, group, replace(view, not_ready=tuple(f"<{code}>" for code in view.not_ready_codes))
+
+    assert drained_gateway()[2].only_drained
+    settling(on_stage)
+    known, group, view = drained_gateway()
+    assert view.not_ready_codes == (NotReady.PROBES_SETTLING, NotReady.DRAINED)
+    assert not view.only_drained
+    (ready,) = peer(known, group, view)[1]["conditions"]
+    assert ready["message"] == "<Drained> by root: new disks"
+
+
+def test_a_status_with_every_optional_part_matches_its_type(on_stage: Stage) -> None:
+    rule = "tcp", 443, 443
+    spec = replace(
+        pool_spec(on_stage),
+        port_mappings=(PortMapping("", *rule, "192.0.2.1"),),
+        forwards=(Forward("192.0.2.1", *rule, "10.10.0.20", 8443),),
+        health_check=HealthCheck("192.0.2.1", 443, "/"),
+        session_addresses=("10.10.0.99",),
+    )
+    on_stage.put(KEYS.spec("EIPPool", POOL), spec)
+    on_stage.put(KEYS.machine("pool", "unreadable"), b"{")
+    on_stage.put(KEYS.observed_base("node", "gw-a"), NodeReport("i", True, sync=SyncReport({"gw-b": "ok"}, ("gw-b",))))
+    on_stage.put(
+        KEYS.tunnels("edge-1"), TunnelsReport({"gw-a": TunnelTelemetry(1.0, 2.0, 3.0, 4, "Established", "Up")})
+    )
+    for role, name in (("edge", "edge-1"), ("node", "gw-a")):
+        on_stage.put(KEYS.traffic(role, name), TrafficReport(TRAFFIC, {POOL: TRAFFIC}))
+    seen(on_stage, gw_a=replace(UP, ipv6=DEAD), gw_b=UP)
+    warned(on_stage)
+    found = status_now(on_stage.environment, None, None, None)
+    assert Status.__optional_keys__ - found.keys() == {"machine", "instead"}
+    assert found["pools"][0]["traffic"]["owner"]
+    assert found["gateways"][0]["conntrack_sync"]
+    assert_conforms(found, Status)
+
+
+def test_an_agents_own_status_matches_its_type() -> None:
+    on_edge = add_local_telemetry(edge(standby=DEAD), {POOL: TRAFFIC}, TRAFFIC, {"gw-a": TunnelTelemetry()})
+    assert on_edge["gateways"][0]["not_ready_codes"] == [NotReady.SESSION_DOWN, NotReady.PROBES_FAILING]
+    assert_conforms(on_edge, RawStatus)
+    assert_conforms(add_host_warnings(local_gateway(), [("gw-a", [DISK_FULL])]), RawStatus)
+
+
+@pytest.mark.parametrize("change", [{"undeclared": 1}, {"epoch": "7"}])
+def test_the_conformance_check_rejects_a_wrong_pool(on_stage: Stage, change: dict[str, object]) -> None:
+    found = status(on_stage)
+    found["pools"][0] |= change
+    with pytest.raises((AssertionError, msgspec.ValidationError)):
+        assert_conforms(found, RawStatus)
