@@ -1,0 +1,113 @@
+"""The Python API: read a site's status, move pools, follow their history, and inspect the state machines.
+
+docs/reference/python.md describes it. The calls block, and must not be made from a running event loop.
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fsm.policy.table import POLICY
+from fsm.pool import POOL
+from fsm.table import Table
+from fsm.types import PoolState
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.history import whole_history
+from orchestrator.client.requests import ask_leader
+from orchestrator.client.status import status_now, wait_for_pool
+from orchestrator.status.document import EdgeStatus, GatewayStatus, PoolStatus, ReasonCode, Status, Transition, Verdict
+
+__all__ = [
+    "EGRESS_POLICY_FSM",
+    "POOL_FSM",
+    "BgplbError",
+    "Client",
+    "EdgeStatus",
+    "ExitCode",
+    "GatewayStatus",
+    "PoolState",
+    "PoolStatus",
+    "PoolTransition",
+    "ReasonCode",
+    "StateMachine",
+    "Status",
+    "Verdict",
+]
+
+
+class PoolTransition(Transition):
+    """A transition in the history of the pool named `pool`."""
+
+    pool: str
+
+
+class Client:
+    """A site, reached through the etcd settings in `config`, by default the first file that the CLI would use.
+
+    Each call opens its own connection, and raises BgplbError if it fails.
+    """
+
+    def __init__(self, config: str | Path | None = None) -> None:
+        self._env, self._config = Environment(), None if config is None else Path(config)
+
+    def status(self, pool: str | None = None) -> Status:
+        """Return the status of the site, or of one pool with its gateways and edges."""
+        return status_now(self._env, pool, self._config, None)
+
+    def move(self, pool: str, *, to: str, reason: str, timeout_s: float = 60.0) -> PoolStatus:
+        """Move a pool to the gateway `to`, and return its status once it is there. A timeout does not stop the move."""
+        ask_leader(self._env, self._config, "move", pool, reason, to)
+
+        def arrived(status: PoolStatus) -> bool:
+            return status["owner"] == to and status["state"] in (PoolState.ACTIVE_HEALTHY, PoolState.HELD)
+
+        return wait_for_pool(self._env, self._config, pool, arrived, f"the move to {to}", timeout_s)
+
+    def history(self, pool: str | None = None) -> list[PoolTransition]:
+        """Return the stored transitions of all pools or of one, oldest first. Deleted pools are included."""
+        return self._read_history(pool, 0)[0]
+
+    def watch_history(
+        self, pool: str | None = None, *, after_revision: int | None = None, interval_s: float = 1.0
+    ) -> Iterator[PoolTransition]:
+        """Return an endless iterator over the transitions after this call, or after the etcd revision given."""
+        start = self._read_history(pool, 0)[1] if after_revision is None else after_revision
+
+        def poll(revision: int) -> Iterator[PoolTransition]:
+            while True:
+                transitions, revision = self._read_history(pool, revision)
+                yield from transitions
+                asyncio.run(self._env.clock.sleep(interval_s))
+
+        return poll(start)
+
+    def _read_history(self, pool: str | None, after: int) -> tuple[list[PoolTransition], int]:
+        """Return the transitions after the etcd revision `after`, and the revision up to which that is complete."""
+        dump = whole_history(self._env, self._config, pool)
+        found: list[PoolTransition] = [
+            entry | {"pool": machine["name"]}
+            for machine in (*dump.get("deleted", ()), *dump["machines"])
+            if machine["type"] == "pool" and pool in (None, machine["name"])
+            for entry in machine["history"]
+            if after < entry["revision"] <= dump["revision"]
+        ]
+        return sorted(found, key=lambda entry: entry["revision"]), max(after, dump["revision"])
+
+
+class StateMachine(NamedTuple):
+    """A transition table. `states` maps each state to its meaning, and a transition is (event, source, destination)."""
+
+    initial: str
+    states: Mapping[str, str]
+    transitions: frozenset[tuple[str, str, str]]
+
+
+def _describe(table: Table[Any]) -> StateMachine:
+    meanings = {str(name): state.meaning for name, state in table.states.items()}
+    return StateMachine(str(table.initial), meanings, table.steps)
+
+
+POOL_FSM = _describe(POOL)
+EGRESS_POLICY_FSM = _describe(POLICY)

@@ -1,0 +1,140 @@
+"""`orchestrator.api` on a fake store, and its page. tests/wiring/test_api.py runs it against a real site."""
+
+import inspect
+import re
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import HistoryEntry, PoolRecord
+from fsm.types import NotReady
+from orchestrator import api
+from orchestrator.store.port import Put
+from orchestrator.store.records import decode, encode
+from tests.cli.stand_ins import KEYS, NOON_MS, POOL, Stage
+from tests.cli.test_document import assert_conforms
+from tests.cli.test_view import put_pool
+from tests.docs.pages import read_page
+
+PAGE = read_page("docs/reference/python.md")
+
+
+@pytest.fixture
+def client(on_stage: Stage, monkeypatch: pytest.MonkeyPatch) -> api.Client:
+    monkeypatch.setattr(api, "Environment", lambda: on_stage.environment)
+    return api.Client()
+
+
+def first_column(section: str) -> list[str]:
+    return re.findall(r"(?m)^\| `([^`]+)` \|", PAGE.section(section).text)
+
+
+def record_hold(stage: Stage, pool: str = POOL) -> int:
+    """Add a transition to a pool's history in one transaction, as the leader does, and return its revision."""
+    key = KEYS.machine("pool", pool)
+    record = (
+        decode(stage.server.items[key].value, PoolRecord) if key in stage.server.items else PoolRecord(pool, "Held")
+    )
+    entry = HistoryEntry(record.seq + 1, "ActiveHealthy", "Held", "HoldWanted", "", {}, 7, "gw-a", None, NOON_MS)
+    record = replace(record, seq=entry.seq)
+    stage.server.commit([Put(key, encode(record)), Put(KEYS.history("pool", pool, entry.seq), encode(entry))])
+    return stage.server.items[key].mod_revision
+
+
+def test_the_page_lists_exactly_the_exported_names() -> None:
+    assert sorted(first_column("Names")) == sorted(api.__all__)
+
+
+def test_the_page_lists_every_method_with_its_parameters() -> None:
+    documented = []
+    for name, method in vars(api.Client).items():
+        if not name.startswith("_"):
+            _, *parameters = inspect.signature(method).parameters.values()
+            bare = inspect.Signature([each.replace(annotation=each.empty) for each in parameters])
+            documented.append(f"{name}{bare}")
+    assert first_column("Client methods") == documented
+
+
+def test_the_page_lists_every_code() -> None:
+    assert first_column("Reason codes") == list(api.ReasonCode)
+    assert set(NotReady) <= set(PAGE.section("Reason codes").spans())
+
+
+def test_importing_the_api_does_not_load_the_command_line() -> None:
+    program = "import sys, orchestrator.api; print({'typer', 'orchestrator.cli'} & set(sys.modules))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
+
+
+def test_move_returns_only_when_the_pool_has_arrived(
+    client: api.Client, on_stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sleep, began_s = on_stage.clock.sleep, on_stage.clock.now()
+
+    async def progress(seconds: float) -> None:
+        await sleep(seconds)
+        put_pool(on_stage, owner="gw-b", state="ActiveHealthy" if on_stage.clock.now() > began_s + 2 else "Draining")
+
+    monkeypatch.setattr(on_stage.clock, "sleep", progress)
+    pool = client.move(POOL, to="gw-b", reason="maintenance")
+    assert (pool["owner"], pool["state"]) == ("gw-b", "ActiveHealthy")
+    (request,) = on_stage.leader.asked
+    assert (request.verb, request.subject, request.target, request.reason) == ("move", POOL, "gw-b", "maintenance")
+
+
+@pytest.mark.parametrize(
+    ("to", "answer", "accepted", "code"),
+    [
+        ("gw-z", "done", True, api.ExitCode.NOT_FOUND),
+        ("gw-b", "it is held", False, api.ExitCode.REFUSED),
+        ("gw-b", None, False, api.ExitCode.TIMED_OUT),
+        ("gw-b", "accepted, but the pool never moves", True, api.ExitCode.TIMED_OUT),
+    ],
+)
+def test_a_failed_move_raises_with_its_code(client: api.Client, on_stage: Stage, to, answer, accepted, code) -> None:
+    on_stage.leader.answer, on_stage.leader.accepted = answer, accepted
+    with pytest.raises(api.BgplbError) as raised:
+        client.move(POOL, to=to, reason="maintenance", timeout_s=1)
+    assert raised.value.code == code
+
+
+def test_history_is_ordered_across_pools_and_can_be_limited_to_one(client: api.Client, on_stage: Stage) -> None:
+    revisions = [record_hold(on_stage), record_hold(on_stage, "another"), record_hold(on_stage)]
+    history = client.history()
+    assert_conforms(history, list[api.PoolTransition])
+    assert [each["revision"] for each in history[-3:]] == revisions
+    assert [each["revision"] for each in client.history("another")] == revisions[1:2]
+    assert client.history("unknown") == []
+
+
+def test_a_watch_yields_each_later_transition_once(client: api.Client, on_stage: Stage) -> None:
+    watch = client.watch_history(POOL)
+    first, _, second = record_hold(on_stage), record_hold(on_stage, "another"), record_hold(on_stage)
+    assert [next(watch)["revision"], next(watch)["revision"]] == [first, second]
+    third = record_hold(on_stage)
+    assert next(watch)["revision"] == third
+
+
+def test_a_watch_raises_without_etcd_and_resumes_from_a_revision(client: api.Client, on_stage: Stage) -> None:
+    seen, missed = record_hold(on_stage), record_hold(on_stage)
+    watch = client.watch_history()
+    on_stage.store.reachable = False
+    with pytest.raises(api.BgplbError) as raised:
+        next(watch)
+    assert raised.value.code == api.ExitCode.UNREACHABLE
+    on_stage.store.reachable = True
+    assert next(client.watch_history(after_revision=seen))["revision"] == missed
+
+
+def test_the_pool_table_explains_a_recorded_history(client: api.Client) -> None:
+    steps = {(each["event"], each["from"], each["to"]) for each in client.history()}
+    assert steps
+    assert steps <= api.POOL_FSM.transitions
+    assert set(api.POOL_FSM.states) == set(api.PoolState)
+
+
+def test_the_policy_table_leads_from_its_initial_state_to_described_states() -> None:
+    table = api.EGRESS_POLICY_FSM
+    assert table.states.keys() != api.POOL_FSM.states.keys()
+    assert {table.initial, *(destination for _, _, destination in table.transitions)} == table.states.keys()
