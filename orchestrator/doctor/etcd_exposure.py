@@ -13,7 +13,7 @@ from orchestrator.store.etcd_ports import members_at_peer_port, tls_context
 from orchestrator.store.port import StoreError
 
 ACCESS, PEERS = "etcd access", "etcd peers"
-FIX = "run 'bgplb site apply' and follow its steps; for a manual setup see docs/operations.md#securing-an-older-site"
+FIX = "run 'bgplb site apply' and follow its steps; for a manual setup see docs/upgrades.md#securing-an-older-site"
 LOCAL = ("localhost", "127.0.0.1", "::1")
 
 

@@ -117,7 +117,7 @@ def _versions(agents: list[DaemonStatus]) -> Iterator[Finding]:
     for version in sorted(versions.keys() - {most for most, _ in versions.most_common(1)}):
         names = few(agent["name"] for agent in agents if agent["version"] == version)
         text = f"{names}: {version}, most have {versions.most_common(1)[0][0]}"
-        yield warn("versions", text, "finish the upgrade: docs/operations.md")
+        yield warn("versions", text, "finish the upgrade: docs/upgrades.md")
 
 
 def _manifests(orchestrators: list[DaemonStatus], leader: str | None) -> Iterator[Finding]:
