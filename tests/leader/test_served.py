@@ -7,6 +7,7 @@ import pytest
 from fsm.records import Condition, PoolSpec
 from fsm.records.services import LocalService, PoolServices
 from fsm.types import PoolState
+from orchestrator.cli.verify.readiness import obstacle
 from orchestrator.kube import egress_status, service_status
 from orchestrator.kube import status as kube_status
 from orchestrator.kube.resources import Head, Metadata, Object
@@ -69,6 +70,8 @@ def answers(site, status):
         found["metric"] = POOL not in {each.labels["pool"] for each in samples if each.name == "bgplb_pool_unserved"}
         found["verdict"] = status["verdict"]["word"] != "OUTAGE"
         found["notification"] = POOL not in observe(status, Snapshot(), 0).snapshot.unserved
+    if known.pools[POOL].state in SERVING_STATES and known.pools[POOL].owner:  # otherwise it waits for the move
+        found["verify"] = "is not served" not in getattr(obstacle(pool_in(status), status["gateways"]), "text", "")
     return found
 
 

@@ -3,7 +3,8 @@
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, UNSERVED_CONDITIONS, Judgement, PoolState
+from fsm.served import availability
+from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, Judgement, PoolState
 from orchestrator.status.document import GatewayStatus, PoolStatus
 
 
@@ -28,8 +29,9 @@ class Obstacle:
 def obstacle(pool: PoolStatus, gateways: list[GatewayStatus]) -> Obstacle | None:
     """Return why the pool's failover cannot be tested now, or None if it can."""
     conditions = {each["type"]: each["message"] for each in pool["conditions"]}
-    if outage := next((message for kind, message in conditions.items() if kind in UNSERVED_CONDITIONS), None):
-        return Obstacle(Kind.FAULT, f"is not served ({outage})")
+    answer = availability(pool["state"], pool["owner"], conditions)
+    if answer.reason in conditions:  # an outage that is due to the pool's state may be over soon
+        return Obstacle(Kind.FAULT, f"is not served ({answer.message})")
     if pool["state"] == PoolState.ACTIVE_HEALTHY and pool["standby"] is not None:
         return None
     if pool["state"] == PoolState.HELD:
