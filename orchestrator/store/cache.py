@@ -245,7 +245,7 @@ class Knowledge:
         return self._store(place, value)
 
     def _count(self, change: Change) -> None:
-        """Cache the fencing epoch counter from etcd. A corrupt value is reported, and blocks allocating new epochs."""
+        """Cache the epoch counter from etcd. A corrupt value is reported, and blocks allocating new epochs."""
         try:
             self.epoch_counter = int(change.value or b"0")
         except ValueError:
@@ -350,12 +350,12 @@ class Knowledge:
         return 0 if key in self._deleted else self.revisions.get(key, 0)
 
     def snapshot(self) -> "Knowledge":
-        """Return a point-in-time copy that another thread can read safely."""
+        """Return a point-in-time copy that another thread can read safely. Only immutable values are shared."""
         found = copy(self)
-        vars(found).update({name: dict(known) for name, known in vars(self).items() if isinstance(known, dict)})
+        vars(found).update({name: copy(field) for name, field in vars(self).items() if isinstance(field, dict | set)})
         found.records = defaultdict(dict, {type_: dict(records) for type_, records in self.records.items()})
         found._desired = {machine: dict(desired) for machine, desired in self._desired.items()}
-        found._prefix_index = None
+        found._prefix_index, found._rate_limit = None, Pace()
         return found
 
     @property

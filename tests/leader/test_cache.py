@@ -1,16 +1,19 @@
-"""What is known of the store does not grow with what is no more in it."""
+"""The cache of the store forgets deleted keys, limits the rate of registrations, and makes independent snapshots."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import is_dataclass
+from types import MappingProxyType
 
 import pytest
 
 from fsm.records import AgentRecord
 from orchestrator.store import cache
+from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
 from orchestrator.store.rate_limit import AT_ONCE
 from orchestrator.store.records import encode
 from tests.agents.fakes import key_of
-from tests.leader.model import KEYS
+from tests.leader.model import KEYS, settled
 
 
 def gone(names: Sequence[str], first_revision: int) -> list[Change]:
@@ -35,3 +38,30 @@ def test_an_agent_that_registers_and_goes_again_and_again_has_all_looked_at_now_
         for change in (Change(key, record, 1, revision, 0), Change(key, None, 0, revision + 1, 0)):
             looked += cache.Job.ALL_POOLS in known.apply((change,), revision / 1000)
     assert AT_ONCE < looked <= 2 * AT_ONCE
+
+
+def mutable_parts(value: object) -> dict[int, object]:
+    """Return, by ID, every object in `value` that can be changed in place, `value` included."""
+    if isinstance(value, str | bytes | int | float | Keys | None):
+        return {}
+    if is_dataclass(value) and value.__dataclass_params__.frozen:
+        return {}  # records are replaced, never modified
+    if isinstance(value, Mapping):
+        parts = value.values()
+    else:
+        parts = value if isinstance(value, Iterable) else vars(value).values()
+    found = {} if isinstance(value, tuple | frozenset | MappingProxyType) else {id(value): value}
+    return found | {key: each for part in parts for key, each in mutable_parts(part).items()}
+
+
+async def test_a_snapshot_shares_nothing_mutable_with_the_cache() -> None:
+    world, leader = await settled()
+    world.ask("hold", "web")
+    await world.round(leader)
+    known = leader.known
+    known.told_prefixes()
+    unfilled = {name for name, field in vars(known).items() if field is None or field == {}}
+    flat = {"attachments", "drills", "egress", "problems", "standby_answers", "timed"}
+    assert unfilled <= {*flat, "_deferred", "_deleted", "_throttled"}, "fill a new field here, or list it if it is flat"
+    ours, theirs = mutable_parts(known), mutable_parts(known.snapshot())
+    assert [ours[key] for key in ours.keys() & theirs.keys()] == []
