@@ -5,12 +5,13 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from birdctl.render import announcements_text
 from fsm.records import NodePool
-from orchestrator.agents import bursts
+from orchestrator.agents import bursts, runtime
 from orchestrator.agents.node import announcer
 from orchestrator.agents.node import state as node_state
 from tests.agents.fakes import eventually
@@ -55,8 +56,12 @@ async def test_reconcile_passes_do_not_follow_each_other(tmp_path: Path, monkeyp
         await eventually(lambda: any(r.source == "198.18.0.0/26" for r in world.kernel.state.rules), "their rules")
         for name, value in {"FEW_RECORDS": 50, "REST_PER_RECORD_S": 60.0, "PAUSE_FACTOR": 10**9}.items():
             monkeypatch.setattr(bursts, name, value)
+        # The loop's clock counts whole milliseconds, so a fast pass can take no time and would earn no rest.
+        monkeypatch.setattr(runtime, "rest_after_s", lambda records, _took_s: bursts.rest_after_s(records, 1.0))
+        rest = AsyncMock(wraps=agent.shell._rest)
+        monkeypatch.setattr(agent.shell, "_rest", rest)
         agent.shell.wake.set()
-        await asyncio.sleep(0.1)
+        await eventually(lambda: rest.await_count, "the end of a pass")
         agent.shell.wake.set()
         await asyncio.sleep(0.1)
         assert agent.shell.wake.is_set()
