@@ -11,8 +11,7 @@ from typing import TypeVar
 from dataplane.model import Address, KernelState
 from dataplane.nft.rules import parts_of, ruleset_of
 from fsm.places import DesiredPlace
-from fsm.records import AgentBase, PathFault, Precondition, SyncReport
-from fsm.records.cluster import ClusterReport
+from fsm.records import AgentBase, PathFault, Precondition
 from orchestrator.store.port import Change
 
 T = TypeVar("T")
@@ -101,12 +100,8 @@ class Duty:
     def observe(self) -> None:
         """Poll the state that this controller monitors. Called every second and before each reconcile pass."""
 
-    def sync_report(self) -> SyncReport | None:
-        """Return the conntrack sync state for the gateway's report, or None if this controller runs no sync."""
-        return None
-
-    def cluster_report(self) -> ClusterReport | None:
-        """Return the Kubernetes checks for the gateway's report, or None if this controller runs none."""
+    def report_section(self) -> object | None:
+        """Return this controller's part of the gateway's report, if any. Its type selects the field of `NodeReport`."""
         return None
 
     def report(self) -> None:

@@ -1,6 +1,7 @@
-"""Names that moved out of the leader's loop and the edge's pool controller."""
+"""Names that moved out of the leader's loop and the agents' controllers."""
 
 NAMES: dict[str, dict[str, str]] = {
+    "orchestrator.agents.controller": {"Duty.cluster_report": "report_section", "Duty.sync_report": "report_section"},
     "orchestrator.agents.edge.controller": {
         "ACTING_PER_POOL_S": "orchestrator.agents.edge.failover:REPORT_DELAY_PER_POOL_S",
         "ACTING_S": "orchestrator.agents.edge.failover:REPORT_DELAY_S",
@@ -11,6 +12,10 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.agents.edge.failover": {
         "Failovers": "orchestrator._compat.edge:Failovers",
         "Hooks": "orchestrator._compat.edge:Hooks",
+    },
+    "orchestrator.agents.node.conntrack_sync": {
+        name: f"orchestrator.agents.node.session_addresses:{name}"
+        for name in ("HOLDING", "LEND_EVERY_S", "LENT_S", "TELL_AFTER_S", "TELLING")
     },
     "orchestrator.leader.loop": {
         "DECODED_AT_MOST": "orchestrator.leader.pacing:DECODED_AT_MOST",

@@ -89,7 +89,7 @@ class ClusterChecks(Duty):
         needed = {path_of(pod)[1] for pod in self._pods or ()}
         return tuple(sorted(needed.difference(self._families or ()))) if self._synced else ()
 
-    def cluster_report(self) -> ClusterReport | None:
+    def report_section(self) -> ClusterReport | None:
         """Return the results for the gateway's report; None outside Kubernetes."""
         if self._pods is None:
             return None

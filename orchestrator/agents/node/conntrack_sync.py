@@ -12,7 +12,6 @@ from fsm.records import AgentBase, NodePool, Precondition, SyncReport
 from fsm.types import Feature, SyncState
 from orchestrator.agents.controller import Duty, Wanted
 from orchestrator.agents.node import preconditions
-from orchestrator.agents.node.session_addresses import HOLDING, LEND_EVERY_S, LENT_S, TELL_AFTER_S, TELLING
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.runtime import Shell
 from orchestrator.agents.validation import check_pool
@@ -20,8 +19,6 @@ from orchestrator.config.node_agent import Lan
 from orchestrator.daemon.sharing import SessionSync
 from orchestrator.store.port import Change
 from orchestrator.store.records import decode
-
-__all__ = ["HOLDING", "LATEST_S", "LEND_EVERY_S", "LENT_S", "SYNC", "TELLING", "TELL_AFTER_S", "Connections"]
 
 LATEST_S, _CONNECT_WITHIN_S = 15.0, 5.0
 """How long readiness waits for the peers' tables, and how long for a silent peer to connect."""
@@ -151,6 +148,6 @@ class Connections(Duty):
         settled = (SyncState.OK, SyncState.SILENT) if waited_s > _CONNECT_WITHIN_S else (SyncState.OK,)
         return waited_s > LATEST_S or all(peer.state in settled for peer in peers)
 
-    def sync_report(self) -> SyncReport | None:
+    def report_section(self) -> SyncReport | None:
         """Return the last checked conntrack sync state of each peer gateway, or None if sync is not in use."""
         return self._report

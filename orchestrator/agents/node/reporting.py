@@ -6,7 +6,8 @@ from dataclasses import replace
 from birdctl.apply import Applied
 from dataplane.probe.lan import Reach
 from fsm.features import Needs
-from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition
+from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, SyncReport
+from fsm.records.cluster import ClusterReport
 from fsm.service import worst
 from fsm.types import Feature, Probe, family_of
 from orchestrator.agents.node.service_checks import ServiceChecks
@@ -35,6 +36,7 @@ def node_report(
     reached = lan_probe.reached()
     checked = bool(shell.preconditions) and RECONCILIATION not in shell.problems
     impairments = [(text, controller.feature) for controller in shell.duties for text in controller.lacking()]
+    sections = [controller.report_section() for controller in shell.duties]
     return NodeReport(
         instance=shell.instance,
         ready=checked and all(each.ok for each in shell.preconditions),
@@ -50,8 +52,8 @@ def node_report(
         problems=shell.problems.told(),
         faults=shell.faults()[:MAX_FAULTS],
         lacking_features=dict(impairments),
-        sync=next(filter(None, (duty.sync_report() for duty in shell.duties)), None),
-        cluster=next(filter(None, (duty.cluster_report() for duty in shell.duties)), None),
+        sync=next((each for each in sections if isinstance(each, SyncReport)), None),
+        cluster=next((each for each in sections if isinstance(each, ClusterReport)), None),
         silent_edges=tuple(sorted(silent_edges)),
         handshakes_ms={edge: int(at_s * 1000) for edge, at_s in handshakes_s.items() if at_s},
     )

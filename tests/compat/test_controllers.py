@@ -1,0 +1,42 @@
+"""Subclasses and constructors of released agent controllers work with the current agents."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from fsm._compat import members
+from fsm.fence import Accepted, FenceState
+from fsm.records import EdgePool, GatewayWitness, Plan, SyncReport
+from fsm.records.cluster import ClusterReport
+from orchestrator.agents import controller
+from orchestrator.agents.edge import failover
+from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.node.reporting import node_report
+
+
+@pytest.fixture(autouse=True)
+def _released_names_allowed(monkeypatch):
+    monkeypatch.setattr(members, "observer", None)
+
+
+@pytest.mark.parametrize(("field", "section"), [("sync", SyncReport({"gw-b": "ok"})), ("cluster", ClusterReport(True))])
+def test_a_released_report_hook_fills_its_field(field, section):
+    released = type("Released", (controller.Duty,), {f"{field}_report": lambda _self: section})
+    shell = Mock(duties=(controller.Duty(), released()), preconditions=(), faults=tuple)
+    report = node_report(shell, Mock(reached=tuple), 0, (), (), leaving=False, handshakes_s={})
+    assert {"sync": report.sync, "cluster": report.cluster} == {"sync": None, "cluster": None, field: section}
+
+
+async def test_failovers_calls_its_released_hooks():
+    command = EdgePool(("192.0.2.0/28",), "gw-a", 1, plan=(Plan("gw-b", 2, 1),))
+    kept = Mock(state=EdgeState("key", fence=FenceState({"web": Accepted(command, 1)})))
+    seen = {"gw-a": GatewayWitness("down", "failing", missed=5), "gw-b": GatewayWitness("up", "passing")}
+    hooks = failover.Hooks(lambda: seen, Mock(), Mock(), Mock())
+    shell = Mock(turn=asyncio.Lock(), clock=SimpleNamespace(now=float))
+    moves = Mock(carry_out=AsyncMock(return_value=set()))
+    failover.Failovers(shell, kept, Mock(), SimpleNamespace(lanes={}), moves, hooks).start_due(seen)
+    await hooks.spawn.call_args.args[0]
+    assert [order.command.owner for order in hooks.depart.call_args.args[0]] == ["gw-b"]
+    hooks.report.assert_called_once_with(["web"], set())
