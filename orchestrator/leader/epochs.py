@@ -1,8 +1,4 @@
-"""Determines the highest allocated epoch and validates the epochs that edges report.
-
-An epoch is an increasing number that the leader allocates to each pool assignment, so that edges can reject outdated
-ones.
-"""
+"""Determines the highest allocated epoch and validates the epochs that edges report."""
 
 from collections.abc import Iterator
 
@@ -12,7 +8,7 @@ from orchestrator.store.cache import Knowledge
 
 
 def last_number(known: Knowledge) -> int:
-    """Return the highest epoch (ownership version) in etcd's counter, the pool records and plausible edge reports.
+    """Return the highest epoch in etcd's counter, the pool records and plausible edge reports.
 
     Pool records, including the epochs reserved for their failover plans, and edge reports exceed the counter only after
     a restore or a manual edit.
@@ -23,7 +19,7 @@ def last_number(known: Knowledge) -> int:
 
 
 def named(report: EdgePoolReport) -> int:
-    """Return the highest epoch (ownership version) that an edge's report on a pool mentions.
+    """Return the highest epoch that an edge's report on a pool mentions.
 
     That is the epoch in force, that of a failover the edge executed, or the one that the next command must exceed.
     """
@@ -31,7 +27,7 @@ def named(report: EdgePoolReport) -> int:
 
 
 def was_given(known: Knowledge, report: EdgePoolReport) -> bool:
-    """Return whether every epoch (ownership version) in an edge's report is at most the highest one allocated.
+    """Return whether every epoch in an edge's report is at most the highest one allocated.
 
     Only such reports may move a pool.
     """

@@ -28,7 +28,7 @@ class Batch:
 
     @property
     def last_number(self) -> int:
-        """The highest epoch (ownership version) that the batch allocates or reserves for failovers; 0 if none."""
+        """The highest epoch that the batch allocates or reserves for failovers; 0 if none."""
         taken = (write.value for write in self.writes if isinstance(write.place, CounterPlace))
         return max((number for number in taken if isinstance(number, int)), default=0)
 

@@ -1,7 +1,6 @@
 """Decides which pools an edge fails over without the leader, and to which gateways. No I/O.
 
-A failover plan, sent by the leader in advance, names a standby gateway and the epoch (ownership version number) that
-the pool gets when it moves there.
+A failover plan, sent by the leader in advance, names a standby gateway and the epoch that the pool gets there.
 """
 
 from collections.abc import Mapping
@@ -30,8 +29,8 @@ def is_dead(gateway: GatewayWitness) -> bool:
 def due_plans(pools: Mapping[str, Accepted], witnesses: Mapping[str, GatewayWitness]) -> dict[str, int]:
     """Find the pools that must fail over because this edge sees their gateway as dead and a standby as usable.
 
-    Maps each to the epoch (ownership version) that identifies the chosen failover. An unknown state never counts as
-    dead: nothing moves if BIRD is unresponsive or all BGP sessions fail together.
+    Maps each to the epoch of the chosen plan. An unknown state never counts as dead: nothing moves if BIRD is
+    unresponsive or all BGP sessions fail together.
     """
     if not any(observed.session == Session.DOWN for observed in witnesses.values()):
         return {}
@@ -78,8 +77,7 @@ def carried_out(
 ) -> dict[str, int]:
     """Find the pools that the kernel already routes to a standby gateway instead of their recorded owner.
 
-    Maps each to the epoch (ownership version) that identifies that failover. `routed` maps prefixes to their routes'
-    interfaces; `devices` maps gateways to their tunnel interfaces.
+    Maps each to the epoch of that plan. `routed` maps prefixes, and `devices` gateways, to tunnel interfaces.
     """
     found: dict[str, int] = {}
     for pool, accepted in pools.items():

@@ -2,8 +2,8 @@
 
 The edge sends notices that say whether it routes the pool to this gateway. While they arrive they decide, because the
 addresses belong where the traffic goes. Otherwise the last notice or the leader's assignment decides, whichever has the
-higher epoch (ownership version number). Either may be out of date, so a gateway gives up the addresses (is fenced) when
-it has lost all edges or sees another host announce one.
+higher epoch. Either may be out of date, so a gateway gives up the addresses (is fenced) when it has lost all edges or
+sees another host announce one.
 
 No I/O; times are seconds on one clock.
 """
@@ -22,7 +22,7 @@ CROSSING_S = 0.5
 class Claim:
     """Decides from the leader's and the edge's messages whether this gateway holds a pool's floating SNAT addresses.
 
-    An epoch (ownership version number) of -1 means that nothing has arrived from that sender since the agent started.
+    An epoch of -1 means that nothing has arrived from that sender since the agent started.
     """
 
     assigned: bool = False
@@ -37,7 +37,7 @@ class Claim:
     fenced_s: float = -inf
 
     def assign(self, epoch: int, owner: bool, now: float) -> None:
-        """Record whether the leader has made this gateway the pool's owner in ownership version `epoch`."""
+        """Record whether the leader has made this gateway the pool's owner in `epoch`."""
         if owner and not self.assigned and self.assigned_epoch >= 0:
             self.granted_s = now
         elif owner and not self.assigned and not self._notified(now):
@@ -52,7 +52,7 @@ class Claim:
     def notice(self, epoch: int, owner: bool, now: float) -> None:
         """Record the edge's message on whether it routes the pool to this gateway.
 
-        The message is ignored if one with a higher `epoch` (ownership version) arrived within NOTICE_VALID_S.
+        The message is ignored if one with a higher `epoch` arrived within NOTICE_VALID_S.
         """
         if epoch < self.routed_epoch and self._notified(now):
             return
