@@ -81,8 +81,10 @@ class PoolAnswers(Duty):
         self._synced = False
         self._orphans = Untold(self._clock)
         self._wanted = Wanted(whole=False)
-        self._inputs: tuple[NodeState, frozenset[str], bool] | None = None
-        """Cache key of `_wanted`, which is too expensive to recompute on every pass with a thousand pools."""
+        """Cached, because it is too expensive to recompute on every pass with a thousand pools."""
+        self._prepared: NodeState | None = None
+        """The state that `_wanted` was computed from. `state` may be newer."""
+        self._host_inputs: tuple[frozenset[str], bool] | None = None
         self._preconditions: tuple[Precondition, ...] = ()
         self._services = ServiceChecks(self._clock, responder.name, self._service_changed)
         self.reports = PoolReports(shell, self._pools, self._services)
@@ -247,8 +249,8 @@ class PoolAnswers(Duty):
 
     async def act(self) -> None:
         """Start or stop the pools' service health checks, now that their routes and rules are installed."""
-        if self._inputs is not None:
-            self._services.follow(node_state.health_checks(self._inputs[0].pools))
+        if self._prepared is not None:
+            self._services.follow(node_state.health_checks(self._prepared.pools))
 
     def _remove_orphans(self) -> None:
         link, below = self.shell.link, self.shell.keys.below(DesiredPlace, "node", self._config.name, "pool")
@@ -274,10 +276,9 @@ class PoolAnswers(Duty):
 
     def _compute_desired(self) -> Wanted:
         state, ipvs = self.state, bool(self.shell.kernel.sysctls.read([IPVS_REROUTE]))
-        inputs = state, self.tunnels.silent, ipvs
-        if self._inputs is not None and self._inputs[0] is state and self._inputs[1:] == inputs[1:]:
+        if self._prepared is state and self._host_inputs == (self.tunnels.silent, ipvs):
             return self._wanted
-        self._inputs = inputs
+        self._prepared, self._host_inputs = state, (self.tunnels.silent, ipvs)
         kernel = node_state.kernel_state(self._config, state, self._responder, ipvs, self.tunnels.silent)
         bird = node_state.bird_config(self._config, state.base)
         peers = tuple(session.name for session in bird.sessions) if bird else ()
