@@ -8,6 +8,7 @@ from dataplane.errors import KernelRefused
 from dataplane.rtnetlink.removals import Removal
 from fsm.ports import Clock
 from orchestrator.agents.problems import Problems
+from orchestrator.store.tasks import wait_for_event
 
 WHERE = "removals"
 """The key under which this module reports its problem."""
@@ -74,10 +75,7 @@ class Upkeep:
 
     async def _wait_for_removal(self) -> None:
         """Wait until a kernel object is removed, the backoff pause has passed and the burst of removals has ended."""
-        try:
-            async with asyncio.timeout(CALM_S if self._count else None):
-                await self._removed.wait()
-        except TimeoutError:
+        if not await wait_for_event(self._removed, CALM_S if self._count else None):
             self._count = 0
             self._problems.clear(WHERE)
             await self._removed.wait()

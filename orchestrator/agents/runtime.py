@@ -5,7 +5,6 @@ Each controller (`orchestrator.agents.controller`) contributes a part of the des
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 
 from birdctl.apply import Applier
@@ -26,6 +25,7 @@ from orchestrator.store.keys import Keys
 from orchestrator.store.migrations import legacy_config_owner
 from orchestrator.store.port import Change
 from orchestrator.store.records import RecordError
+from orchestrator.store.tasks import wait_for_event
 
 BEAT_S = 1.0
 """Interval at which each controller's `observe` is called."""
@@ -184,9 +184,7 @@ class Shell:
     async def _wait_for_pass(self) -> None:
         """Wait until a reconcile pass is due, is requested, or might fix an active problem."""
         for _ in range(min(controller.beats for controller in self.duties)):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(BEAT_S):
-                    await self.wake.wait()
+            await wait_for_event(self.wake, BEAT_S)
             if self.link is not None:
                 self.problems.say(MEMORY, self.link.unsaved)
             for controller in self.duties:

@@ -2,13 +2,13 @@
 
 import asyncio
 from collections.abc import Callable, Collection, Sized
-from contextlib import suppress
 
 from fsm.places import MachineId
 from fsm.ports import Clock
 from orchestrator.leader.work import RESYNC, WorkSet
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import Job, Knowledge
+from orchestrator.store.tasks import wait_for_event
 
 TICK_S = 0.2
 """The interval at which an idle loop checks heartbeat ages and deadlines."""
@@ -49,9 +49,7 @@ class Pacer:
 
     async def wait_for_pass(self) -> None:
         """Wait for work or the next tick. Once per period, make everything due whether it has changed or not."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(TICK_S):
-                await self._wake.wait()
+        await wait_for_event(self._wake, TICK_S)
         self._wake.clear()
         self.progress += 1
         if (now := self._clock.now()) >= self._resync_due_s:
@@ -60,10 +58,7 @@ class Pacer:
 
     async def wait_for_retry(self) -> None:
         """Pause after a failed pass."""
-        try:
-            async with asyncio.timeout(RETRY_S):
-                await self._wake.wait()
-        except TimeoutError:
+        if not await wait_for_event(self._wake, RETRY_S):
             self._wake.set()
 
     def continue_if_busy(self) -> None:

@@ -1,7 +1,16 @@
-"""Runs asyncio tasks concurrently, and cancels the rest when one of them ends."""
+"""Waits for the first of several asyncio tasks, or for an event with a timeout."""
 
 import asyncio
 from collections.abc import Coroutine, Mapping
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Wait until `event` is set, and return False on a timeout. Unlike `asyncio.wait_for`, this starts no task."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    except TimeoutError:
+        return False
 
 
 async def until_one_ends(works: Mapping[str, Coroutine[None, None, object]]) -> None:

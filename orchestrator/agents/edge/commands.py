@@ -5,7 +5,6 @@ Each command is persisted before it is applied, and retried until it succeeds.
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
 from dataclasses import replace
 
 from fsm import fence
@@ -15,6 +14,7 @@ from orchestrator.agents.bursts import pause_after_s
 from orchestrator.agents.edge.moves import Moves, Order, orders_between
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.persistence import Kept
+from orchestrator.store.tasks import wait_for_event
 
 TICK_S = 0.25
 
@@ -66,9 +66,7 @@ class Orders:
     async def wait(self, timeout_s: float) -> bool:
         """Wait for new commands, and return whether any came."""
         await self.rest()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self.wake.wait()
+        await wait_for_event(self.wake, timeout_s)
         woken = self.wake.is_set()
         self.wake.clear()
         self.turns += 1
@@ -77,9 +75,7 @@ class Orders:
     async def rest(self) -> None:
         """After a burst of commands, wait for more to batch them. A command that fails a pool over ends the wait."""
         while not self._failover.is_set() and (left_s := self._rest_until_s - self._clock.now()) > 0:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(left_s, TICK_S)):
-                    await self._failover.wait()
+            await wait_for_event(self._failover, min(left_s, TICK_S))
             self.turns += 1
 
     async def obey(self) -> tuple[Collection[str], set[str]]:

@@ -3,14 +3,12 @@
 This is done only for pools with a session address: a floating SNAT address that must follow the pool's traffic.
 """
 
-import asyncio
-from contextlib import suppress
-
 from dataplane.owner_notices import INTERVAL_S, Channel, Notice, pool_id
 from orchestrator.agents.controller import Duty
 from orchestrator.agents.edge.controller import PoolSteering
 from orchestrator.agents.edge.state import device_name
 from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.store.tasks import wait_for_event
 
 
 class OwnerNotices(Duty):
@@ -29,9 +27,7 @@ class OwnerNotices(Duty):
         while True:
             changed.clear()
             self._send()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(INTERVAL_S if self._channels else None):
-                    await changed.wait()
+            await wait_for_event(changed, INTERVAL_S if self._channels else None)
 
     def _send(self) -> None:
         state, moves = self._steering.state, self._steering.moves

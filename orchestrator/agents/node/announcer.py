@@ -12,6 +12,7 @@ from orchestrator.agents.bursts import pause_after_s
 from orchestrator.agents.node.state import MOST_WITH_OWN_PROTOCOLS, announcements
 from orchestrator.agents.problems import brief
 from orchestrator.agents.runtime import Shell
+from orchestrator.store.tasks import wait_for_event
 
 READ_BACK_EVERY_S = 10.0
 """Interval at which BIRD's exported routes are read back even if nothing seems to have changed."""
@@ -52,13 +53,9 @@ class Announcer:
     async def run(self, configured: Callable[[], bool], isolated: Callable[[], bool]) -> None:
         """Announce while the gateway is `configured`. `isolated`: whether it receives nothing from any edge."""
         while True:
-            try:
-                async with asyncio.timeout(TICK_S):
-                    await self.wake.wait()
-            except TimeoutError:
-                if not self._in_transit:
-                    self.turns += 1
-                    continue
+            if not await wait_for_event(self.wake, TICK_S) and not self._in_transit:
+                self.turns += 1
+                continue
             self.wake.clear()
             self.turns += 1
             began_s, before = self._shell.clock.now(), self._applied

@@ -32,6 +32,7 @@ from orchestrator.agents.validation import check_pool
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.store.port import Change
 from orchestrator.store.records import decode
+from orchestrator.store.tasks import wait_for_event
 
 LENT_S, LEND_EVERY_S = 10, 2.0
 """An address's lifetime and renewal interval. It outlasts an agent's restart, and expires if the agent stays dead."""
@@ -223,9 +224,7 @@ class SessionAddresses(Duty):
             (self._in_use.set if self._pools else self._in_use.clear)()
             due = (holding.announce_s - self._clock.now() for holding in self._held.values())
             pause_s = max(min([TICK_S, *due]), TELL_AFTER_S[1])
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s if self._pools or self._held else None):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, pause_s if self._pools or self._held else None)
 
     def _owned(self, now: float) -> set[Address]:
         stalled, self._tick_s = bool(self._held) and now - self._tick_s > LENT_S, now
