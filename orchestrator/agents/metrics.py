@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import TypeVar
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 
 from dataplane.conntrack.control import Status
 from dataplane.host.traffic import Traffic
@@ -20,6 +20,7 @@ from fsm.records.telemetry import BfdState, BgpState, TunnelTelemetry
 from fsm.types import family_of
 from orchestrator.agents.node.egress_state import MOST_PORTS
 from orchestrator.agents.readings import EdgeReadings, NodeReadings, TrafficReadings, measured
+from orchestrator.daemon.metric_families import Labels, Samples, counter, gauge
 
 SESSION_WORDS = ("up", "down", "unknown")
 PROBE_WORDS = ("passing", "doubtful", "failing", "unknown")
@@ -31,8 +32,6 @@ IN_A_PIECE = 50
 T = TypeVar("T")
 Piece = Sequence[tuple[str, T]]
 """A batch of (pool name, report) pairs."""
-Labels = tuple[str, ...]
-Samples = Iterable[tuple[Labels, float]]
 
 
 class CountedLog:
@@ -85,22 +84,6 @@ class NodeSource:
     traffic: TrafficReadings = field(default_factory=TrafficReadings)
 
 
-def gauge(name: str, text: str, labels: Labels = (), samples: Samples = ()) -> Metric:
-    """Build the gauge `bgplb_NAME` with the help text `text`."""
-    family = GaugeMetricFamily(f"bgplb_{name}", text, labels=labels)
-    for values, number in samples:
-        family.add_metric(values, float(number))
-    return family
-
-
-def counter(name: str, text: str, labels: Labels = (), samples: Samples = ()) -> Metric:
-    """Build the counter `bgplb_NAME_total` with the help text `text`."""
-    family = CounterMetricFamily(f"bgplb_{name}", text, labels=labels)
-    for values, number in samples:
-        family.add_metric(values, float(number))
-    return family
-
-
 def words(found: Mapping[str, str], known: Labels) -> Samples:
     """Return one-hot Prometheus samples, labelled (name, state), for `found`, which maps names to current states.
 
@@ -111,21 +94,16 @@ def words(found: Mapping[str, str], known: Labels) -> Samples:
 
 def link_metrics(link: LinkSource) -> Iterator[Metric]:
     """Yield the metrics that both agents have: etcd session health, process stalls and the number of problems."""
-    silent = [] if link.silent_s is None else [((), link.silent_s)]
-    yield gauge("store_silent_seconds", "Time since this agent last wrote its heartbeat to etcd", samples=silent)
+    yield gauge("store_silent_seconds", "Time since this agent last wrote its heartbeat to etcd", value=link.silent_s)
     yield gauge(
         "store_refused",
         "1 while this daemon refuses etcd because it was restored, emptied or replaced",
-        samples=[((), link.refused)],
+        value=link.refused,
     )
     yield counter(
-        "standstills",
-        "Times this process detected that it had stalled and reloaded its desired state",
-        samples=[((), link.gaps)],
+        "standstills", "Times this process detected that it had stalled and reloaded its desired state", value=link.gaps
     )
-    yield gauge(
-        "problems", "Number of active problems on this agent; its log has the details", samples=[((), link.problems)]
-    )
+    yield gauge("problems", "Number of active problems on this agent; its log has the details", value=link.problems)
 
 
 def edge_metrics(source: EdgeSource) -> Iterator[Metric]:
@@ -135,21 +113,21 @@ def edge_metrics(source: EdgeSource) -> Iterator[Metric]:
     yield from _tunnel_metrics(source.tunnels)
     yield from _traffic_metrics("edge", source.traffic)
     fence, counts = source.readings.fence, source.counts
-    yield gauge("fence_highest_epoch", "Highest epoch that this edge has accepted", samples=[((), fence.highest_epoch)])
+    yield gauge("fence_highest_epoch", "Highest epoch that this edge has accepted", value=fence.highest_epoch)
     yield counter(
         "commands_refused",
         "Commands that this edge refused because their epoch was too old",
-        samples=[((), counts.get("command refused", 0))],
+        value=counts.get("command refused", 0),
     )
     yield counter(
         "plans_executed",
         "Failovers that this edge executed without the leader, one per pool",
-        samples=[((), counts.get("plan carried out", 0))],
+        value=counts.get("plan carried out", 0),
     )
     yield counter(
         "route_event_overruns",
         "Times the kernel dropped route events, so that the whole table was read again",
-        samples=[((), source.readings.overruns)],
+        value=source.readings.overruns,
     )
     for pools in source.pools:
         yield from _edge_pool_metrics(pools)
@@ -208,7 +186,7 @@ def _gateway_health_metrics(source: EdgeSource) -> Iterator[Metric]:
     observed, probes = sorted(report.gateways.items()), sorted(source.readings.probes.items())
     known = [(name, probe) for name, probe in probes if probe is not None]
     current = [(name, probe.judgement) for name, probe in known if measured(probe)]
-    yield gauge("bird_up", "1 if bgplb's BIRD responds", samples=[((), report.bird == "up")])
+    yield gauge("bird_up", "1 if bgplb's BIRD responds", value=report.bird == "up")
     yield gauge(
         "session",
         "1 for the current state of the session with a gateway (up: BGP Established and BFD Up)",
@@ -287,7 +265,7 @@ def _traffic_metrics(host: str, traffic: TrafficReadings) -> Iterator[Metric]:
     yield gauge(
         "traffic_counters_failing",
         "1 while the agent cannot install or read the kernel's counters of pool traffic",
-        samples=[((), traffic.failing)],
+        value=traffic.failing,
     )
     labels = ("pool", "family", "direction")
     series = (
@@ -315,23 +293,15 @@ def node_metrics(source: NodeSource) -> Iterator[Metric]:
     """Yield a node agent's Prometheus metrics: etcd session, readiness, pools, tunnels, conntrack and tenants."""
     yield from link_metrics(source.link)
     report = source.report or NodeReport("", False)
-    yield gauge("gateway_ready", "1 if this gateway meets all preconditions", samples=[((), report.ready)])
+    yield gauge("gateway_ready", "1 if this gateway meets all preconditions", value=report.ready)
     yield gauge(
         "precondition",
         "1 for each precondition that is met",
         ("name",),
         [((p.name,), p.ok) for p in report.preconditions],
     )
-    yield gauge(
-        "lan_targets",
-        "Nodes on the cluster LAN that this gateway probes",
-        samples=[((), report.lan_targets)],
-    )
-    yield gauge(
-        "lan_reached",
-        "Nodes on the cluster LAN that reply to this gateway's probes",
-        samples=[((), report.lan_reached)],
-    )
+    yield gauge("lan_targets", "Nodes on the cluster LAN that this gateway probes", value=report.lan_targets)
+    yield gauge("lan_reached", "Nodes on the cluster LAN that reply to this gateway's probes", value=report.lan_reached)
     for pools in source.pools:
         yield gauge(
             "announcing",
@@ -352,7 +322,7 @@ def node_metrics(source: NodeSource) -> Iterator[Metric]:
         ("edge",),
         handshakes,
     )
-    yield counter("tunnels_revived", "Times a silent tunnel was restarted", samples=[((), source.readings.revived)])
+    yield counter("tunnels_revived", "Times a silent tunnel was restarted", value=source.readings.revived)
     yield from _traffic_metrics("gateway", source.traffic)
     yield from _conntrack_sync_metrics(source.sharing)
     yield from _tenant_metrics(source.tenants)
@@ -375,7 +345,7 @@ def _conntrack_sync_metrics(status: Status | None) -> Iterator[Metric]:
     yield gauge(
         "connections_known",
         "1 if this gateway has completed conntrack sync with the other gateways",
-        samples=[((), sync.whole)] if status is not None else (),
+        value=sync.whole if status is not None else None,
     )
     yield gauge(
         "conntrack_peer_state",
@@ -398,8 +368,7 @@ def _conntrack_sync_metrics(status: Status | None) -> Iterator[Metric]:
     yield counter(
         "conntrack_rejected",
         "Conntrack sync connections that failed to authenticate, and malformed legacy datagrams",
-        (),
-        [((), sync.strange)],
+        value=sync.strange,
     )
     yield gauge(
         "tenant_connections",
@@ -410,7 +379,7 @@ def _conntrack_sync_metrics(status: Status | None) -> Iterator[Metric]:
     yield gauge(
         "egress_ports_used",
         f"Ports in use by the busiest pair of public address and remote service, of {MOST_PORTS}",
-        samples=[((), sync.ports)],
+        value=sync.ports,
     )
 
 

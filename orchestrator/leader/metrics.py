@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 
 from fsm.effects import Done, Outcome
 from fsm.policy.table import PolicyState
@@ -13,6 +13,7 @@ from fsm.ports import Clock
 from fsm.records import HistoryEntry, PoolRecord, Request
 from fsm.served import availability_of
 from fsm.types import PoolState
+from orchestrator.daemon.metric_families import counter, gauge
 from orchestrator.leader.transactions import Interpreter
 from orchestrator.leader.writes import Batch
 from orchestrator.store.keys import Keys
@@ -94,84 +95,50 @@ class ReplicaSource:
 
 def replica_metrics(source: ReplicaSource) -> Iterator[Metric]:
     """Yield this orchestrator's Prometheus metrics on leadership, etcd, pools and egress, in a fixed order."""
-    yield _gauge("leader", "1 if this orchestrator believes that it is the leader", source.leads)
-    yield _gauge("store_age_seconds", "Age of this orchestrator's copy of etcd", source.store_age_s)
+    yield gauge("leader", "1 if this orchestrator believes that it is the leader", value=source.leads)
+    yield gauge("store_age_seconds", "Age of this orchestrator's copy of etcd", value=source.store_age_s)
     text = "1 while this daemon refuses etcd because it was restored, emptied or replaced"
-    yield _gauge("store_refused", text, source.refused)
-    yield _counter("takeovers", "Times this orchestrator took over from a silent leader", source.takeovers)
-    yield _counter("mirror_repairs", "Times a missed etcd event was found and repaired", source.repairs)
-    yield _counter(
-        "mirror_reloads",
-        "Full reloads of the etcd cache, at startup or for a repair",
-        source.reloads,
+    yield gauge("store_refused", text, value=source.refused)
+    yield counter("takeovers", "Times this orchestrator took over from a silent leader", value=source.takeovers)
+    yield counter("mirror_repairs", "Times a missed etcd event was found and repaired", value=source.repairs)
+    yield counter("mirror_reloads", "Full reloads of the etcd cache, at startup or for a repair", value=source.reloads)
+    yield gauge("epoch", "Newest epoch (fencing number) in etcd", value=source.epoch)
+    yield gauge("requests_waiting", "Operators' requests without an answer", value=source.requests_waiting)
+    yield gauge(
+        "problems", "Problems with manifests or with data in etcd; 'bgplb status' names them", value=source.problems
     )
-    yield _gauge("epoch", "Newest epoch (fencing number) in etcd", source.epoch)
-    yield _gauge("requests_waiting", "Operators' requests without an answer", source.requests_waiting)
-    yield _gauge("problems", "Problems with manifests or with data in etcd; 'bgplb status' names them", source.problems)
     yield from _pools(source)
-    policies = GaugeMetricFamily("bgplb_egress_policies", "Number of egress policies in each state", labels=["state"])
-    for state in PolicyState:
-        policies.add_metric([str(state)], source.policy_states.get(state, 0))
-    yield policies
+    states = [((str(state),), source.policy_states.get(state, 0)) for state in PolicyState]
+    yield gauge("egress_policies", "Number of egress policies in each state", ("state",), states)
     for start in range(0, max(len(source.tenants), 1), IN_A_PIECE):
-        tenant = GaugeMetricFamily(
-            "bgplb_tenant_info",
+        yield gauge(
+            "tenant_info",
             "Always 1; the labels name the tenant of each inner address in bgplb_tenant_connections",
-            labels=["inner", "policy", "vpc", "attachment", "node"],
+            ("inner", "policy", "vpc", "attachment", "node"),
+            [(labels, 1) for labels in source.tenants[start : start + IN_A_PIECE]],
         )
-        for labels in source.tenants[start : start + IN_A_PIECE]:
-            tenant.add_metric(labels, 1)
-        yield tenant
 
 
 def _pools(source: ReplicaSource) -> Iterator[Metric]:
-    states = GaugeMetricFamily("bgplb_pools", "Number of pools in each state", labels=["state"])
     counts = Counted(record.state for record in source.pools.values())
-    for state in [*map(str, PoolState), *sorted(counts.keys() - set(PoolState))]:
-        states.add_metric([state], counts[state])
-    yield states
+    states = [*map(str, PoolState), *sorted(counts.keys() - set(PoolState))]
+    yield gauge("pools", "Number of pools in each state", ("state",), [((state,), counts[state]) for state in states])
     pools = sorted(source.pools.items())
     for start in range(0, max(len(pools), 1), IN_A_PIECE):
         yield from _pool_metrics(pools[start : start + IN_A_PIECE], source.wall_ms())
 
 
 def _pool_metrics(pools: Sequence[tuple[str, PoolRecord]], wall_ms: int) -> Iterator[Metric]:
-    state_of = GaugeMetricFamily("bgplb_pool_state", "1 for the current state of a pool", labels=["pool", "state"])
-    age = GaugeMetricFamily(
-        "bgplb_pool_state_age_seconds", "Time since the pool entered its current state", labels=["pool"]
-    )
-    epoch = GaugeMetricFamily("bgplb_pool_epoch", "Epoch of the pool's last change of owner", labels=["pool"])
-    owner = GaugeMetricFamily(
-        "bgplb_pool_owner", "1 for the gateway that should carry the pool, as the leader decided",
-        labels=["pool", "gateway"],
-    )  # fmt: skip
-    condition = GaugeMetricFamily(
-        "bgplb_pool_condition", "1 for each condition of the pool that is true", labels=["pool", "type"]
-    )
-    unserved = GaugeMetricFamily(
-        "bgplb_pool_unserved", "1 while a pool is not served; `type` is the cause", labels=["pool", "type"]
-    )
-    for name, record in pools:
-        state_of.add_metric([name, record.state], 1)
-        age.add_metric([name], max(0, wall_ms - record.since_ms) / 1000)
-        epoch.add_metric([name], record.epoch)
-        if record.owner:
-            owner.add_metric([name, record.owner], 1)
-        for found in sorted({condition.type for condition in record.conditions}):
-            condition.add_metric([name, found], 1)
-        if record.state != PoolState.TERMINATING and not (answer := availability_of(record)).served:
-            unserved.add_metric([name, answer.reason], 1)
-    yield from (state_of, age, epoch, owner, condition, unserved)
-
-
-def _gauge(name: str, text: str, number: float | None) -> Metric:
-    family = GaugeMetricFamily(f"bgplb_{name}", text)
-    if number is not None:
-        family.add_metric([], float(number))
-    return family
-
-
-def _counter(name: str, text: str, number: int) -> Metric:
-    family = CounterMetricFamily(f"bgplb_{name}", text)
-    family.add_metric([], float(number))
-    return family
+    states = [((name, record.state), 1) for name, record in pools]
+    yield gauge("pool_state", "1 for the current state of a pool", ("pool", "state"), states)
+    ages = [((name,), max(0, wall_ms - record.since_ms) / 1000) for name, record in pools]
+    yield gauge("pool_state_age_seconds", "Time since the pool entered its current state", ("pool",), ages)
+    epochs = [((name,), record.epoch) for name, record in pools]
+    yield gauge("pool_epoch", "Epoch of the pool's last change of owner", ("pool",), epochs)
+    text = "1 for the gateway that should carry the pool, as the leader decided"
+    yield gauge("pool_owner", text, ("pool", "gateway"), [((name, r.owner), 1) for name, r in pools if r.owner])
+    conditions = [((name, type_), 1) for name, r in pools for type_ in sorted({each.type for each in r.conditions})]
+    yield gauge("pool_condition", "1 for each condition of the pool that is true", ("pool", "type"), conditions)
+    answers = ((name, availability_of(record)) for name, record in pools if record.state != PoolState.TERMINATING)
+    unserved = [((name, answer.reason), 1) for name, answer in answers if not answer.served]
+    yield gauge("pool_unserved", "1 while a pool is not served; `type` is the cause", ("pool", "type"), unserved)

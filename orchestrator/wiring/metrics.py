@@ -12,7 +12,6 @@ from orchestrator.agents.edge.controller import PoolSteering
 from orchestrator.agents.metrics import (
     IN_A_PIECE,
     EdgeSource,
-    Labels,
     LinkSource,
     NodeSource,
     Piece,
@@ -25,6 +24,7 @@ from orchestrator.agents.runtime import Shell
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.agents.telemetry.tunnels import TunnelMonitor
 from orchestrator.config.egress import TenantNetwork
+from orchestrator.daemon.metric_families import Labels
 from orchestrator.store.records import decode
 
 T = TypeVar("T")
