@@ -41,6 +41,7 @@ async def test_an_unresolved_name_is_one_problem_until_it_resolves(tmp_path: Pat
             (problem,) = world.seen().problems
             assert problem.startswith(f"endpoint {NAME}: cannot be resolved (")
             assert world.seen().ready
+            await eventually(updates, "the new keepalive")
             assert {(each.endpoint, each.keepalive_s) for each in updates()} == {(None, 20)}, "reconciliation goes on"
 
             dns.records[NAME] = ["203.0.113.7"]
