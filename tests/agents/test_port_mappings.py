@@ -18,6 +18,7 @@ from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import EDGES, base
 
 OWN, SECOND, EXTRA, ROUTER, POOL = "198.51.100.2", "198.51.100.3", "198.51.100.9", "198.51.100.1", "10.79.0.1"
+OWN6, POOL6 = "2001:db8::2", "fd00::1"
 
 
 def mapping(address, first, last=0):
@@ -38,8 +39,9 @@ async def prepared(tmp_path):
     steering = SimpleNamespace(shell=AsyncMock(), reporter=SimpleNamespace(), tunnels=SimpleNamespace(lanes={}))
     controller = PortMappings(EdgeWorld(tmp_path).config, steering)
 
-    async def prepare(command, sshd="0.0.0.0"):
-        host = _Host({f"{OWN}/24": 2, f"{SECOND}/24": 2}, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)])
+    async def prepare(command, sshd="0.0.0.0", more=()):
+        subnets = dict.fromkeys((f"{OWN}/24", f"{SECOND}/24", *more), 2)
+        host = _Host(subnets, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)])
         controller._read_host = AsyncMock(return_value=host)
         steering.state = EdgeState("key", base("edge", "edge-1"), FenceState({"web": Accepted(command, 1)}))
         await controller.prepare()
@@ -55,6 +57,27 @@ async def test_a_port_on_which_the_edge_listens_is_left_out(prepared, address, s
     edge = await prepared(pool(mapping(address, 20, 23)), sshd)
     assert edge.wanted().kernel.nft == rules(mapping(address, 20, 21), mapping(address, 23))
     assert [fault.kind for fault in edge.faults()] == ["in-use"]
+
+
+@pytest.mark.parametrize(("first", "last", "left"), [(22, 22, []), (22, 23, [23]), (21, 22, [21])])
+async def test_a_port_in_use_at_the_end_of_a_range_leaves_no_empty_range(prepared, first, last, left):
+    edge = await prepared(pool(mapping("", first, last)))
+    assert edge.wanted().kernel.nft == rules(*(mapping("", port) for port in left))
+    assert "ss -lnp sport = 22" in edge.faults()[0].fix
+
+
+@pytest.mark.parametrize(
+    ("sshd", "to", "taken"), [(OWN, POOL6, False), (OWN6, POOL, False), (OWN6, POOL6, True), ("0.0.0.0", POOL6, False)]
+)
+async def test_a_listener_takes_a_port_only_in_its_ip_version(prepared, sshd, to, taken):
+    edge = await prepared(pool(replace(mapping("", 22), to=to)), sshd, [f"{OWN6}/64"])
+    assert [fault.kind for fault in edge.faults()] == ["in-use"] * taken
+
+
+@pytest.mark.parametrize(("address", "kinds"), [("", ["uplink"]), ("2001:db8::9", [])])
+async def test_loopback_and_link_local_addresses_are_no_ipv6_uplink(prepared, address, kinds):
+    edge = await prepared(pool(replace(mapping(address, 443), to=POOL6)), more=["::1/128", "fe80::1/64"])
+    assert [fault.kind for fault in edge.faults()] == kinds
 
 
 @pytest.mark.parametrize(("address", "sshd"), [(EXTRA, "0.0.0.0"), (SECOND, OWN)])

@@ -1,11 +1,15 @@
-"""What a join token admits. Joins against a real etcd are in tests/contract/auth."""
+"""What a join token admits, and the server's record of who joined. Real joins are in tests/contract/auth."""
 
+import errno
+import fcntl
+import os
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from orchestrator.site.join.protocol import Denied, Token
-from orchestrator.site.join.registry import Records
+from orchestrator.site.join.registry import Cluster, Login, Member, Records, Registry
 
 NOW, TTL = datetime(2030, 1, 1, tzinfo=UTC), timedelta(hours=1)
 TOKEN = Token("a" * 8, "b" * 32, "c" * 64)
@@ -51,3 +55,96 @@ def test_a_token_needs_its_secret_and_name_and_can_be_revoked():
     use(records).revoked = True
     with pytest.raises(Denied, match="is revoked"):
         use(records)
+
+
+def test_a_token_without_limits_admits_any_number_of_gateways():
+    records = issued()
+    for name in ("gw-a", "gw-b", "gw-c"):
+        use(records, name).used_by.append(name)
+    assert use(records, "gw-d").state(NOW) == "valid"
+
+
+def test_a_single_use_token_admits_one_gateway():
+    records = issued(uses=1)
+    use(records).used_by.append("gw-a")
+    with pytest.raises(Denied, match="used up"):
+        use(records, "gw-b")
+
+
+def test_an_unknown_token_is_denied():
+    with pytest.raises(Denied, match="is wrong"):
+        use(Records())
+
+
+@pytest.mark.parametrize(("expired_for", "kept"), [(timedelta(days=30, seconds=-1), True), (timedelta(days=30), False)])
+def test_an_expired_token_is_forgotten_after_30_days(expired_for, kept):
+    records = issued()
+    records.add_token(replace(TOKEN, id="e" * 8), NOW + TTL + expired_for, TTL)
+    assert (TOKEN.id in records.tokens) == kept
+
+
+GATEWAY_KEY, CLUSTER_KEY = "1" * 64, "2" * 64
+CLUSTER = Cluster(CLUSTER_KEY, {"orch-1": Login("3" * 64, "orch-user")}, {"pod-a": Login("4" * 64, "pod-user")})
+GATEWAY_USERS = {"bgplb-node-gw-a_111111111111": "bgplb-node-gw-a"}
+CLUSTER_USERS = {"orch-user": "bgplb-orchestrator", "pod-user": "bgplb-node-pod-a"}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "revoked", "users"),
+    [
+        (None, [], GATEWAY_USERS),
+        (CLUSTER, [], GATEWAY_USERS | CLUSTER_USERS),
+        (CLUSTER, [GATEWAY_KEY], CLUSTER_USERS),
+        (CLUSTER, [CLUSTER_KEY], GATEWAY_USERS),
+    ],
+)
+def test_members_have_an_etcd_role_until_their_key_is_revoked(cluster, revoked, users):
+    assert Records(gateways={"gw-a": Member(GATEWAY_KEY)}, revoked=revoked, cluster=cluster).etcd_users() == users
+
+
+def test_a_cluster_knows_the_daemon_of_each_user():
+    assert CLUSTER.users() == {"orch-user": ("orchestrator", "orch-1"), "pod-user": ("node", "pod-a")}
+
+
+def test_the_registry_starts_empty_and_keeps_tokens_without_their_secrets(tmp_path):
+    with Registry(tmp_path).locked() as records:
+        assert records == Records()
+        Registry(tmp_path).save(issued())
+    assert use(Registry(tmp_path).read())
+    assert TOKEN.secret not in (tmp_path / "registry.json").read_text()
+
+
+def test_fields_missing_from_the_file_mean_no_limit_and_no_member(tmp_path):
+    token = '{"digest": "d", "expires": "2030-01-02T00:00:00Z"}'
+    (tmp_path / "registry.json").write_text(f'{{"tokens": {{"a": {token}}}, "gateways": {{"gw-a": {{"key": "k"}}}}}}')
+    records = Registry(tmp_path).read()
+    found = records.tokens["a"]
+    assert (found.uses, found.name, found.revoked, found.used_by, found.cluster) == (0, "", False, [], False)
+    assert (records.gateways["gw-a"].listed, records.revoked, records.cluster) == (False, [], None)
+    assert Cluster(CLUSTER_KEY).users() == {}
+
+
+def test_a_damaged_registry_is_an_error_and_not_an_empty_one(tmp_path):
+    (tmp_path / "registry.json").write_text("{")
+    with pytest.raises(OSError, match="damaged") as raised:
+        Registry(tmp_path).read()
+    assert (raised.value.errno, raised.value.filename) == (errno.EINVAL, str(tmp_path / "registry.json"))
+
+
+def test_nobody_else_can_lock_the_registry_while_it_is_locked(tmp_path):
+    other = os.open(tmp_path, os.O_RDONLY)
+    try:
+        with Registry(tmp_path).locked(), pytest.raises(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    finally:
+        os.close(other)
+
+
+@pytest.mark.parametrize("uid", [0, 1000])
+def test_only_root_hands_the_file_to_the_owner_of_the_folder(tmp_path, monkeypatch, uid):
+    """The unprivileged join service must be able to read what a command wrote."""
+    owners, folder = [], tmp_path.stat()
+    monkeypatch.setattr(os, "geteuid", lambda: uid)
+    monkeypatch.setattr(os, "fchown", lambda _, *owner: owners.append(owner))
+    Registry(tmp_path).save(Records())
+    assert owners == ([] if uid else [(folder.st_uid, folder.st_gid)])

@@ -21,7 +21,7 @@ from fsm.fence import (
     overlapping,
     standing,
 )
-from fsm.records import EdgePool, Plan
+from fsm.records import EdgePool, GatewayWitness, Plan
 
 WEB = EdgePool(("192.0.2.0/26",), "gw-a", 5)
 
@@ -56,6 +56,15 @@ def test_first_command() -> None:
     assert FENCE.pools["web"].command is WEB
 
 
+def test_a_new_fence_has_no_epoch_and_the_schema_of_earlier_releases() -> None:
+    assert (FenceState().highest_epoch, FenceState().reserved_epoch, FenceState().schema) == (0, 0, 1)
+
+
+@pytest.mark.parametrize("prefixes", [(), WEB.prefixes])
+def test_a_pool_that_never_had_an_owner_is_accepted_under_epoch_0(prefixes: tuple[str, ...]) -> None:
+    assert taken(FenceState(), "web", EdgePool(prefixes, None, 0), 1).highest_epoch == 0
+
+
 def test_the_same_again_changes_nothing() -> None:
     assert accept(FENCE, "web", WEB, 100) == FENCE
 
@@ -64,7 +73,8 @@ def test_the_same_again_changes_nothing() -> None:
 def test_older_is_refused_as_stale(epoch: int, revision: int) -> None:
     """Commands order by (epoch, mod_revision): a lower epoch is not saved by a later revision."""
     refusal = refused(FENCE, "web", replace(WEB, epoch=epoch), revision)
-    assert refusal.stale and "is older than epoch 5 at revision 100" in refusal.reason
+    assert refusal.stale and refusal.above == 0
+    assert refusal.reason.startswith("pool web: ") and "is older than epoch 5 at revision 100" in refusal.reason
 
 
 @pytest.mark.parametrize(("epoch", "revision"), [(5, 101), (6, 101), (6, 99)])
@@ -73,7 +83,7 @@ def test_newer_is_taken(epoch: int, revision: int) -> None:
     assert after.pools["web"].command.owner == "gw-b" and after.highest_epoch == epoch
 
 
-@pytest.mark.parametrize("prefix", ["192.0.2.0/24", "192.0.2.0/26", "192.0.2.32/27", "192.0.2.7/32"])
+@pytest.mark.parametrize("prefix", ["192.0.2.0/24", "192.0.2.0/26", "192.0.2.32/27", "192.0.2.7/32", "192.0.2.63/32"])
 def test_overlapping_prefix_of_another_pool_is_refused(prefix: str) -> None:
     refusal = refused(FENCE, "other", EdgePool((prefix,), "gw-b", 4), 200)
     assert not refusal.stale and "below 5 for 192.0.2.0/26" in refusal.reason
@@ -158,7 +168,7 @@ def test_what_was_carried_out_is_remembered_over_commands_and_never_more_than_a_
         assert state.pools["web"].carried_out == tuple(done[-REMEMBERED:]) and not state.pools["web"].executed
         state = execute(state, "web")
         done.append(plan)
-    assert state.pools["web"].carried_out == tuple(done[-REMEMBERED:])
+    assert state.pools["web"].carried_out == tuple(done[-4:]), "two chains of two"
     assert forget(state, "web").pools == {}
 
 
@@ -166,6 +176,18 @@ def test_what_was_carried_out_is_remembered_over_commands_and_never_more_than_a_
 def test_a_plan_on_another_number_is_not_carried_out(plan: tuple[Plan, ...]) -> None:
     with pytest.raises(ValueError, match="no failover plan is based on epoch 5"):
         execute(taken(FenceState(), "web", replace(WEB, plan=plan), 100), "web")
+
+
+def test_a_whole_chain_is_executed_at_once_for_its_last_epoch() -> None:
+    web = execute_all(ARMED, {"web": 7})[0].pools["web"]
+    assert (web.command.owner, web.command.epoch, web.carried_out) == ("gw-c", 7, CHAIN)
+
+
+def test_the_health_of_the_old_owner_is_kept_as_evidence_across_commands() -> None:
+    dead = GatewayWitness("down", "failing")
+    after, _ = execute_all(ARMED, {"web": 6}, {"gw-a": dead, "gw-b": GatewayWitness("up", "passing")})
+    assert after.pools["web"].left == dead
+    assert taken(after, "web", EdgePool(WEB.prefixes, "gw-b", 6), 150).pools["web"].left == dead
 
 
 def test_a_plan_is_not_carried_out_where_another_pool_took_the_prefix() -> None:
@@ -196,6 +218,23 @@ def test_a_deletion_is_refused_by_no_number_and_takes_nothing_from_others() -> N
         assert after.pools["old"].command.prefixes == (Q,) and after.pools["new"] == state.pools["new"]
         assert after.floor[P] == 8
     assert refused(state, "old", EdgePool((P, Q), None, 1, deleted=True), 30).stale
+
+
+def test_a_deletion_covers_prefixes_that_the_edge_never_had() -> None:
+    after = taken(FenceState(), "old", EdgePool((P,), None, 3, deleted=True), 30)
+    assert after.pools["old"].command.prefixes == (P,) and after.floor == {P: 3}
+
+
+def test_a_prefix_that_a_pool_gave_up_is_not_taken_from_it_later_in_the_same_batch() -> None:
+    state = taken(FenceState(), "old", EdgePool((P, Q), "gw-b", 2), 10)
+    after, _ = accept_all(state, [("old", EdgePool((Q,), "gw-b", 3), 20), ("new", EdgePool((P,), "gw-a", 8), 21)])
+    assert after.pools["old"] == Accepted(EdgePool((Q,), "gw-b", 3), 20)
+
+
+def test_a_pool_that_lost_one_prefix_fails_over_with_the_rest_and_stays_outbid() -> None:
+    state = taken(FenceState(), "old", EdgePool((P, Q), "gw-b", 2, plan=(Plan("gw-c", 3, 2),)), 10)
+    old = execute(taken(state, "new", EdgePool((P,), "gw-a", 8), 20), "old").pools["old"]
+    assert (old.command, old.outbid) == (EdgePool((Q,), "gw-c", 3), 8)
 
 
 def test_a_deletion_does_not_lower_the_highest_epoch_of_a_prefix() -> None:
@@ -341,7 +380,7 @@ def test_plans_are_carried_out_together_and_one_that_is_refused_keeps_none_back(
     ]
     state, refused_ = accept_all(FenceState(), armed)
     assert not refused_
-    after, reasons = execute_all(state, {"a": 4, "b": 5, "c": 9})
+    after, reasons = execute_all(state, {"b": 5, "c": 9, "a": 4})
     assert after.pools["a"].executed and after.pools["a"].command.owner == "gw-b"
     assert after.pools["a"].command.plan == (Plan("gw-c", 7, 4),), "the rest of the chain stays armed"
     assert "under epoch 9" in reasons["b"] and after.pools["b"] == state.pools["b"]

@@ -1,0 +1,356 @@
+"""The verdict for hand-written status documents. test_verdict.py derives them from a store."""
+
+import pytest
+
+from orchestrator.status.verdict import displayed_states, ranked_reasons, unconfirmed_pools, verdict, with_verdict
+
+V4, V6 = "192.0.2.0/26", "2001:db8::/64"
+TAKEOVER = "If gw-a fails, gw-b takes over"
+
+
+def condition(kind, message="why", reason="Reason"):
+    return {"type": kind, "message": message, "reason": reason}
+
+
+def pool(*conditions, name="web", **fields):
+    found = [condition(each) if isinstance(each, str) else each for each in conditions]
+    base = {"state": "ActiveHealthy", "owner": "gw-a", "standby": "gw-b", "group": "g", "cause": "work"}
+    return {"name": name, "prefixes": [V4], "conditions": found, **base, **fields}
+
+
+def gateway(name, judgement="healthy", **fields):
+    base = {"group": "g", "drained": False, "leaving": False, "not_ready": [], "evidence": {}}
+    return {"name": name, "judgement": judgement, "ready": judgement == "healthy", **base, **fields}
+
+
+def edge(**fields):
+    return {"name": "edge-1", "group": "g", "agent": "fresh", "problems": [], "gateways": {}, **fields}
+
+
+def fault(kind="dropped", certain=True):
+    return {"kind": kind, "certain": certain, "detail": "it drops"}
+
+
+def probe(result, settled=True, **families):
+    return {"new_connections": result, "settled": settled, **families}
+
+
+def site(*pools, a=None, b=None, age_ms=0, **fields):
+    gateways = [a or gateway("gw-a"), b or gateway("gw-b")]
+    base = {"gateways": gateways, "edges": [edge()], "leader": "orch-1", "store": {"age_ms": age_ms}}
+    return {"pools": list(pools or [pool()]), **base, **fields}
+
+
+DEAD_A, DEAD_B = gateway("gw-a", "dead"), gateway("gw-b", "dead")
+BLOCKED_PROBE = [edge(gateways={"gw-a": probe("failing")})]
+ON_EDGE, ON_GATEWAY = {"role": "edge", "name": "edge-1"}, {"role": "node", "name": "gw-a"}
+MAIL = pool(name="mail")
+
+
+@pytest.mark.parametrize(
+    ("status", "word", "text"),
+    [
+        (site(), "OK", f"1 of 1 pools served. {TAKEOVER}."),
+        (site(age_ms=5000), "OK", f"1 of 1 pools served. {TAKEOVER}."),
+        (site(age_ms=5001), "UNKNOWN", f"As of 5 s ago: 1 of 1 pools served. {TAKEOVER}."),
+        (
+            site(pool(observed=False), age_ms=999_999),
+            "UNKNOWN",
+            f"As of 16 min 39 s ago: 1 of 1 pools served. {TAKEOVER}.",
+        ),
+        (site(pool(owner=None), age_ms=9000), "OUTAGE", "As of 9 s ago: 0 of 1 pools served, nobody serves web."),
+        (site(pool(state="Terminating"), MAIL), "OK", f"1 of 1 pools served. {TAKEOVER}."),
+        (site(pool(state="Stranded", observed=False)), "OUTAGE", "0 of 1 pools served, nobody serves web."),
+        (site(pool(owner_judgement="dead")), "OUTAGE", f"0 of 1 pools served, nobody serves web. {TAKEOVER}."),
+        (site(pool(observed=False)), "UNKNOWN", "0 of 1 pools served, neither an edge nor the owner reports on web."),
+        (site(unreadable_pools=["x"]), "UNKNOWN", f"1 of 2 pools served, this version can't read x. {TAKEOVER}."),
+        (site(pool(standby=None)), "OK", "1 of 1 pools served. The next failure of gw-a is an outage."),
+        (site(pool(standby="gw-c"), MAIL), "OK", "2 of 2 pools served."),
+        (site(pool(owner="gw-c"), MAIL), "OK", "2 of 2 pools served."),
+        (site(machine=ON_EDGE, leader=None), "OK", "1 of 1 pools served."),
+        (
+            site(pool(standby=None), machine=ON_EDGE),
+            "OK",
+            "1 of 1 pools served. Without a leader the next failure of gw-a is an outage.",
+        ),
+        (site(pool(owner=None), MAIL, machine=ON_GATEWAY), "OK", "gw-a announces 1 of 2 pools."),
+        (site(machine=ON_GATEWAY), "OK", "gw-a announces 1 of 1 pool."),
+        (
+            site(pool("ManualFailover", standby=None), MAIL),
+            "OK",
+            "2 of 2 pools served. No failover of web except by 'bgplb pool move'.",
+        ),
+        (
+            site(pool(state="Held")),
+            "DEGRADED",
+            "web is held; 1 of 1 pools served. No failover of web until 'bgplb pool release'.",
+        ),
+        (
+            site(pool("ServiceDown")),
+            "OUTAGE",
+            "the service of web is down; 0 of 1 pools served, nobody serves web.",
+        ),
+        (
+            site(edges=BLOCKED_PROBE),
+            "UNKNOWN",
+            "the TCP probe (port 443) does not pass through gw-a; 0 of 1 pools served, "
+            "cannot confirm that clients can connect to web.",
+        ),
+        (
+            site(a=gateway("gw-a", conntrack_sync={"unencrypted": ["gw-b"]})),
+            "OK",
+            f"1 of 1 pools served. {TAKEOVER}. Conntrack sync with gw-b is unencrypted until the upgrade is complete.",
+        ),
+    ],
+)
+def test_the_summary_says_what_is_served_and_what_a_failure_would_do(status, word, text):
+    found = verdict(status)
+    assert (found["word"], found["text"]) == (word, text)
+
+
+def test_before_the_first_read_only_problems_are_known():
+    status = site(age_ms=-1, problems=["no etcd"], b=DEAD_B, notes=["full"])
+    assert with_verdict(status) == status | {
+        "verdict": {
+            "word": "UNKNOWN",
+            "text": "No data yet: etcd has not been read since startup.",
+            "cause": "",
+            "reasons": ["no etcd"],
+            "reason_codes": ["Problem"],
+            "notes": [],
+        }
+    }
+
+
+def test_an_outage_is_found_without_a_leader():
+    assert verdict(site(a=DEAD_A))["word"] == "OUTAGE"
+    assert verdict(site())["cause"] == ""
+
+
+@pytest.mark.parametrize(
+    ("problem", "cause"),
+    [
+        ("x" * 100, "x" * 100),
+        ("a " + "x" * 94 + " tail", "a " + "x" * 94 + "..."),
+        ("a " + "x" * 95 + " end", "a..."),
+    ],
+    ids=["fits", "a word ends just in time", "a word ends too late"],
+)
+def test_the_cause_is_cut_to_100_characters_between_words(problem, cause):
+    assert verdict(site(problems=[problem]))["cause"] == cause
+
+
+EVIDENCE = {
+    "session": "down",
+    "probe_family": "IPv6",
+    "edge": "e",
+    "a": "up",
+    "b": "passing",
+    "c": "fresh",
+    "d": "unseen",
+}
+POLICIES = {"unconfirmed": {"Orphaned": {"policies": ["ns/a"], "message": "why"}}}
+DRAINED_B = gateway("gw-b", ready=False, drained=True)
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "text", "cause", "host"),
+    [
+        (site(problems=["bad"], problem_codes=["Code"]), "Code", "bad", "", ""),
+        (site(edges=[edge(agent="stale")]), "EdgeNotReporting", "edge edge-1: its agent is stale", "", "edge-1"),
+        (site(edges=[edge(problems=["bad"])]), "EdgeProblem", "edge edge-1: bad", "", "edge-1"),
+        (site(edges=[edge(faults=[fault()])]), "PathFault", "edge edge-1: it drops", "", "edge-1"),
+        (site(a=gateway("gw-a", faults=[fault()])), "PathFault", "gateway gw-a: it drops", "", "gw-a"),
+        (site(a=gateway("gw-a", unproven=["no reply"])), "PathUnproven", "gateway gw-a: no reply", "", "gw-a"),
+        (
+            site(pool("NoStandby"), b=gateway("gw-b", "dead", evidence=EVIDENCE)),
+            "GatewayDead",
+            "gateway gw-b is dead: session down, probe family IPv6",
+            "gateway gw-b is dead",
+            "gw-b",
+        ),
+        (
+            site(b=gateway("gw-b", "unfit")),
+            "GatewayNotReady",
+            "gateway gw-b is not ready: unfit",
+            "gateway gw-b is not ready",
+            "gw-b",
+        ),
+        (site(etcd={"silent": ["m"]}), "EtcdMemberDown", "etcd m does not answer", "", ""),
+        (
+            site(orchestrators=[{"name": "a", "agent": "fresh"}, {"name": "b", "agent": "expired"}]),
+            "OrchestratorNotReporting",
+            "orchestrator b is not reporting",
+            "",
+            "",
+        ),
+        (site(leader=None), "NoLeader", "no leader: edges", "no leader", ""),
+        (
+            site(edges=BLOCKED_PROBE),
+            "TcpProbeFailing",
+            "web: the TCP probe",
+            "the TCP probe (port 443) does not pass through gw-a",
+            "",
+        ),
+        (site(tenants=POLICIES), "EgressUnconfirmed", "policy ns/a is Orphaned: why", "", ""),
+        (
+            site(tenants={"no_way_out": ["ns/a"], "no_node": []}),
+            "EgressUnconfirmed",
+            "policy ns/a has no egress",
+            "",
+            "",
+        ),
+        (site(pool(state="Held")), "PoolHeld", "web: held: work", "web is held", ""),
+        (site(pool("Other"), pool("Other", name="mail")), "Other", "mail, web: Other: why", "", ""),
+        (
+            site(pool(condition("PathBlocked", "", "PortsNotMapped"))),
+            "PathBlocked",
+            "web: PathBlocked: PortsNotMapped",
+            "",
+            "",
+        ),
+        (site(pool("NoStandby")), "NoStandby", "web: NoStandby: why", "there is no standby for web", ""),
+        (site(pool("NoStandby"), b=DRAINED_B), "NoStandby", "web: NoStandby: why", "gateway gw-b is drained", ""),
+        (site(pool("FlowsUnprotected")), "FlowsUnprotected", "web: ", "conntrack sync for web is impaired", ""),
+        (
+            site(pool("ServiceDegraded")),
+            "ServiceDegraded",
+            "web: ",
+            "the health check of web does not pass on every gateway",
+            "",
+        ),
+    ],
+)
+def test_each_fault_is_one_reason_with_a_code(status, code, text, cause, host):
+    found = verdict(status)
+    (reason,) = found["reasons"]
+    assert found["word"] != "OK" and reason.startswith(text)
+    assert (found["reason_codes"], found["cause"], ranked_reasons(status)[0].host) == ([code], cause or reason, host)
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        site(b=DRAINED_B),
+        site(b=gateway("gw-b", ready=False, leaving=True)),
+        site(pool("PathBlocked")),
+        site(b=DEAD_B, leader=None, age_ms=9000),
+    ],
+    ids=["drained", "shutting down", "listed under its host", "stale heartbeats"],
+)
+def test_what_is_no_reason(status):
+    assert verdict(status)["reasons"] == []
+
+
+def test_causes_are_listed_before_their_consequences():
+    status = site(
+        pool("Damped", "Other"),
+        problems=["bad"],
+        edges=[edge(faults=[fault()], unproven=["no reply"])],
+        gateways=[gateway("gw-d", "unfit"), gateway("gw-c", faults=[fault()]), DEAD_B],
+        etcd={"silent": ["m"]},
+        leader=None,
+        tenants=POLICIES,
+    )
+    assert verdict(status)["reason_codes"] == [
+        *("Problem", "PathFault", "GatewayDead", "PathFault", "GatewayNotReady", "EtcdMemberDown", "NoLeader"),
+        *("PathUnproven", "Other", "EgressUnconfirmed", "Damped"),
+    ]
+
+
+@pytest.mark.parametrize(
+    "kind", ["NoStandby", "FewStandbys", "Makeshift", "Damped", "EdgeUnreachable", "Suspect", "Impaired"]
+)
+def test_a_consequence_follows_other_conditions(kind):
+    assert verdict(site(pool(kind, "Other")))["reason_codes"] == ["Other", kind]
+
+
+def faulty_a(*arguments):
+    return gateway("gw-a", faults=[fault(*arguments)])
+
+
+STRANDED, STALE_EDGE = pool(state="Stranded"), [edge(agent="stale")]
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "first"),
+    [
+        (site(a=DEAD_A), "GatewayDead", True),
+        (site(b=DEAD_B), "GatewayDead", False),
+        (site(a=DEAD_A, machine=ON_GATEWAY), "GatewayDead", False),
+        (site(STRANDED, b=DEAD_B), "GatewayDead", True),
+        (site(pool(owner=None), b=DEAD_B), "GatewayDead", True),
+        (site(pool(state="Withdrawn"), b=DEAD_B), "GatewayDead", False),
+        (site(pool(state="Stranded", group="other"), b=DEAD_B), "GatewayDead", False),
+        (site(pool("ServiceDown"), a=DEAD_A), "GatewayDead", True),
+        (site(pool("ServiceDown"), a=gateway("gw-a", "suspect")), "GatewayNotReady", False),
+        (site(pool("ServiceDown"), b=DEAD_B), "GatewayDead", False),
+        (site(pool("ServiceDown", service_expected_on=["gw-b"]), b=DEAD_B), "GatewayDead", True),
+        (site(pool("ServiceDown", service_expected_on=["gw-a", "gw-b"]), b=DEAD_B), "GatewayDead", False),
+        (site(pool("EdgeDown"), edges=STALE_EDGE), "EdgeNotReporting", True),
+        (site(pool("EdgeDown", group="other"), edges=STALE_EDGE), "EdgeNotReporting", False),
+        (site(STRANDED, edges=STALE_EDGE), "EdgeNotReporting", False),
+        (site(pool("PathBlocked"), a=faulty_a()), "PathFault", True),
+        (site(pool("PathBlocked"), a=faulty_a("dropped", False)), "PathFault", False),
+        (site(pool("PathBlocked", owner="gw-b"), a=faulty_a()), "PathFault", False),
+        (site(pool("PathBlocked"), edges=[edge(faults=[fault()])]), "PathFault", True),
+        (site(pool("PathBlocked", group="other"), edges=[edge(faults=[fault()])]), "PathFault", False),
+        (site(STRANDED, a=faulty_a()), "PathFault", False),
+        (site(STRANDED, a=faulty_a("closed")), "PathFault", True),
+        (site(pool("ServiceDown"), a=faulty_a("closed")), "PathFault", False),
+        (site(etcd={"silent": ["m"]}, age_ms=9000), "EtcdMemberDown", True),
+        (site(edges=BLOCKED_PROBE), "TcpProbeFailing", True),
+        (site(MAIL, STRANDED, edges=BLOCKED_PROBE), "TcpProbeFailing", False),
+        *((site(pool(kind)), kind, True) for kind in ("ServiceDown", "OwnerUnfit", "OwnerDown", "OrderAwaited")),
+    ],
+)
+def test_a_reason_that_explains_an_outage_precedes_even_a_configuration_error(status, code, first):
+    codes = verdict(status | {"problems": ["bad"]})["reason_codes"]
+    assert (codes.index(code) < codes.index("Problem")) == first
+
+
+@pytest.mark.parametrize(
+    ("fields", "seen", "unconfirmed"),
+    [
+        ({}, [probe("failing", settled=False)], True),
+        ({}, [probe("unknown")], True),
+        ({}, [probe("unknown", settled=False)], False),
+        ({}, [{"settled": True}], False),
+        ({}, [probe("failing"), probe("passing")], False),
+        ({"health_check": "passing"}, [probe("failing")], False),
+        ({"state": "Terminating"}, [probe("failing")], False),
+        ({"state": "Stranded"}, [probe("failing")], False),
+        ({}, [probe("failing", ipv4=probe("passing"))], False),
+        ({"prefixes": [V6]}, [probe("failing", ipv6=probe("passing"))], False),
+        ({"prefixes": [V4, V6]}, [probe("failing", ipv6=probe("passing"))], True),
+    ],
+)
+def test_a_pool_is_unconfirmed_if_nothing_shows_that_new_connections_pass(fields, seen, unconfirmed):
+    edges = [edge(agent="stale", gateways={"gw-a": probe("passing")}), *(edge(gateways={"gw-a": x}) for x in seen)]
+    status = site(pool(name="lost", owner=None), pool(**fields), edges=edges)
+    assert unconfirmed_pools(status) == ({"web": "gw-a"} if unconfirmed else {})
+
+
+def test_a_fault_is_displayed_in_place_of_a_healthy_state():
+    pools = pool("ServiceDown"), pool("ServiceDown", name="held", state="Held"), MAIL
+    assert displayed_states(site(*pools)) == {"web": "ServiceDown", "held": "Held", "mail": "ActiveHealthy"}
+    assert displayed_states(site(*pools, machine=ON_GATEWAY))["web"] == "ActiveHealthy"
+
+
+BOTH = [pool(condition("SingleGateway", "only one"), "ServiceAbsent", name=name) for name in ("web", "mail")]
+
+
+@pytest.mark.parametrize(
+    ("status", "notes"),
+    [
+        (site(*BOTH, notes=["disk"]), ["disk", "only one", "mail, web: why"]),
+        (site(pool("ManualFailover")), []),
+        (site(pool(health_check="unchecked")), ["web: the service is not checked"]),
+        (site(pool(client_address_needs="gw-b")), ["bgplb pool move web --to gw-b"]),
+        (site(pool(service_lost_on=["gw-b"])), ["bgplb pool accept web"]),
+        (site(machine=ON_GATEWAY), ["does not know the standby"]),
+    ],
+)
+def test_notes_leave_the_verdict_ok(status, notes):
+    found = verdict(status)
+    assert found["word"] == "OK" and all(part in note for part, note in zip(notes, found["notes"], strict=True))

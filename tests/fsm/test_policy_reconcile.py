@@ -1,0 +1,229 @@
+"""Which events an egress policy derives from manifests and node reports, and how its state is explained."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.places import DesiredPlace
+from fsm.policy.core import current, finished, handle, settle
+from fsm.policy.table import PolicyEvent, Trigger
+from fsm.policy.view import Attachments, InnerAddresses, PolicyView, belongs_to, display_name, route_id
+from fsm.records import (
+    Attachment,
+    EgressPolicySpec,
+    EgressReport,
+    NetworkGatewaySpec,
+    NodeReport,
+    PolicyTransition,
+    PoolRecord,
+    Precondition,
+    RetiredRoute,
+    TenantPlace,
+    WayOut,
+)
+
+NOW, SID = 1234, "2001:db8:c1::"
+GATEWAY = NetworkGatewaySpec("net", "out", "2001:db8:a1::/48", ("100.64.0.0/29", "fd64::/64"))
+POOL = PoolRecord("out", "ActiveHealthy", "gw-a", seq=9)
+MANIFEST = EgressPolicySpec("team.web", "vpc", "lan")
+ACTIVE = replace(MANIFEST, state="ActiveHealthy", gateway="net", pool="out", places={"node-1": TenantPlace(0, SID)})
+ROUTE = WayOut("vpc", "lan", GATEWAY.locator, ("100.64.0.1/32", "fd64::1/128"))
+INSTALLED, OUTDATED = route_id("team.web", ROUTE), route_id("team.web", replace(ROUTE, locator="2001:db8:a2::/48"))
+FOREIGN = route_id("team.mail", ROUTE)
+RETIRED = RetiredRoute("node-1", "net", 3, "vpc", "lan")
+TERMINATING = replace(ACTIVE, state="Terminating", places={}, retired=(RETIRED,))
+
+
+def node(route=INSTALLED, error="", **fields):
+    return EgressReport((Attachment("vpc", "lan", SID, route, error),), **fields)
+
+
+def view(*reports, gateway=GATEWAY, pool=POOL, published=ROUTE, checks=None):
+    """Return a view with the reports of node-1, node-2 and so on. None is a node that does not report."""
+    return PolicyView(
+        {gateway.name: gateway} if gateway else {},
+        {pool.name: pool} if pool else {},
+        Attachments({f"node-{number}": each for number, each in enumerate(reports, 1) if each}),
+        {DesiredPlace("node", "node-1", "tenant", "team.web"): published},
+        {} if checks is None else {("node", "node-1"): NodeReport("instance", True, checks)},
+    )
+
+
+def settled(policy, seen, manifest=MANIFEST):
+    return settle(policy, manifest, seen, InnerAddresses([policy]), NOW)
+
+
+def events(policy, seen, manifest=MANIFEST):
+    history = settled(policy, seen, manifest).history
+    assert all(entry.at_ms == NOW and entry.cause for entry in history)
+    return [entry.event for entry in history]
+
+
+def test_a_transition_is_recorded_with_its_position_in_the_history_of_both_pools():
+    seen = view(node())
+    seen.pools["old"] = PoolRecord("old", "Stranded", seq=4)
+    after = handle(replace(ACTIVE, pool="old"), Trigger(PolicyEvent.ROUTE_OUTDATED, "why"), seen, NOW)
+    assert after.history == (
+        PolicyTransition(1, "Stranded", "Installing", "RouteOutdated", "why", NOW, "net", "out", 9, 4),
+    )
+    (entry,) = handle(MANIFEST, Trigger(PolicyEvent.DELETE_REQUESTED, "why"), seen, NOW).history
+    assert (entry.pool_seq, entry.previous_pool_seq) == (0, 0)
+
+
+def test_the_last_16_transitions_are_kept():
+    policy = ACTIVE
+    for _ in range(18):
+        policy = handle(policy, Trigger(PolicyEvent.ROUTE_OUTDATED, "why"), view(), NOW)
+    assert [entry.seq for entry in policy.history] == list(range(3, 19))
+
+
+UNATTACHED = replace(ACTIVE, state="Unattached", places={})
+ORPHANED = replace(UNATTACHED, state="Orphaned")
+
+
+@pytest.mark.parametrize(
+    ("policy", "seen", "expected"),
+    [
+        (ACTIVE, view(node()), []),
+        (MANIFEST, view(node(), gateway=None), []),
+        (MANIFEST, view(), ["GatewayAvailable"]),
+        (MANIFEST, view(node("")), ["GatewayAvailable", "AttachmentsChanged"]),
+        (replace(ACTIVE, state="Pending", pool=""), view(node()), ["Adopted", "RouteConfirmed"]),
+        (ACTIVE, view(node(), gateway=replace(GATEWAY, name="other")), ["GatewayDeleted"]),
+        (ORPHANED, view(gateway=replace(GATEWAY, name="other")), []),
+        (ORPHANED, view(), ["GatewayAvailable"]),
+        (ACTIVE, view(node(), gateway=replace(GATEWAY, pool="new")), ["RouteOutdated", "RouteConfirmed"]),
+        (ACTIVE, view(EgressReport()), ["AttachmentsChanged"]),
+        (replace(ACTIVE, places={}), view(), ["AttachmentsChanged"]),
+        (ACTIVE, view(node(OUTDATED)), ["RouteOutdated"]),
+        (ACTIVE, view(node(error="no VRF")), ["RouteError"]),
+        (ACTIVE, view(), ["NodeLost"]),
+        (replace(ACTIVE, retired=(RETIRED,)), view(node()), ["RouteRemoved"]),
+        (TERMINATING, view(), ["Recreated", "GatewayAvailable"]),
+    ],
+)
+def test_events_follow_from_the_gateways_and_the_reports(policy, seen, expected):
+    assert events(policy, seen) == expected
+
+
+def test_a_changed_manifest_moves_the_policy_to_the_new_network():
+    manifest = replace(MANIFEST, attachment="dmz")
+    assert events(ACTIVE, view(node()), manifest) == ["SpecChanged"]
+    after = settled(ACTIVE, view(node()), manifest)
+    assert (after.vpc, after.attachment, after.places) == ("vpc", "dmz", {})
+
+
+@pytest.mark.parametrize(
+    ("seen", "removed"),
+    [
+        (view(node(""), published=None), True),
+        (view(node(None), published=None), True),
+        (view(node(FOREIGN), published=None), True),
+        (view(EgressReport(), published=None), True),
+        (view(node(), published=None), False),
+        (view(node("")), False),
+        (view(published=None), False),
+    ],
+    ids=["no route", "older agent", "another policy's", "detached", "still there", "still desired", "silent node"],
+)
+def test_a_deleted_policy_is_finished_once_the_node_has_removed_its_route(seen, removed):
+    assert finished(settled(TERMINATING, seen, None)) == removed
+
+
+def test_a_live_policy_is_never_finished():
+    assert not finished(ACTIVE)
+
+
+def test_a_retired_address_stays_reserved_until_the_node_has_the_new_route():
+    assert settled(replace(ACTIVE, retired=(RETIRED,)), view(node(OUTDATED))).retired == (RETIRED,)
+
+
+TWO_NODES = replace(ACTIVE, places={"node-1": TenantPlace(0, SID), "node-2": TenantPlace(1, SID)})
+EGRESS_OK, EGRESS_FAILS = Precondition("egress", True), Precondition("egress", False, "no SRv6")
+
+
+@pytest.mark.parametrize(
+    ("policy", "seen", "state", "text"),
+    [
+        (ACTIVE, view(node()), "ActiveHealthy", "served by gw-a"),
+        (ACTIVE, view(node(), pool=replace(POOL, state="Draining", target="gw-b")), "Draining", "moving to gw-b"),
+        (ACTIVE, view(node(), pool=replace(POOL, state="Stranded")), "Stranded", "gw-a has failed"),
+        (ACTIVE, view(node(), pool=None), "Stranded", "no gateway carries the pool"),
+        (replace(ACTIVE, state="Pending"), view(node()), "ActiveHealthy", "served by gw-a"),
+        (MANIFEST, view(), "Pending", "waiting for the leader"),
+        (MANIFEST, view(gateway=None), "Pending", "no NetworkGateway offers egress"),
+        (ACTIVE, view(node(), gateway=None), "Orphaned", "bgplb egress reassign team/web"),
+        (TERMINATING, view(node()), "Terminating", "waiting for node-1 to remove the route"),
+        (TERMINATING, view(), "Terminating", "no report from node-1"),
+        (UNATTACHED, view(), "Unattached", "no node has the attachment lan of VPC vpc"),
+        (UNATTACHED, view(node("")), "Unattached", "node-1: no inner address yet"),
+        (replace(UNATTACHED, state="RouteFailed"), view(), "Installing", "no node has the attachment"),
+        (ACTIVE, view(node("")), "Installing", "waiting for node-1 to confirm"),
+        (ACTIVE, view(EgressReport()), "Installing", "waiting for node-1 to confirm"),
+        (ACTIVE, view(node(error="no VRF")), "RouteFailed", "node-1: no VRF"),
+        (ACTIVE, view(replace(node(), error="no SRv6")), "RouteFailed", "node-1: no SRv6"),
+        (ACTIVE, view(node(FOREIGN)), "RouteFailed", "another policy already routes"),
+        (TWO_NODES, view(None, node("")), "NodeSilent", "no report from node-1"),
+        (TWO_NODES, view(None, node(error="no VRF")), "RouteFailed", "node-2: no VRF"),
+    ],
+)
+def test_the_current_state_includes_the_latest_reports_and_is_explained(policy, seen, state, text):
+    found, explanation = current(policy, seen)
+    assert found == state and text in explanation
+
+
+@pytest.mark.parametrize(
+    ("seen", "confirmation"),
+    [
+        (view(node(None), checks=(Precondition("other", False), EGRESS_OK)), (True, "")),
+        (view(node(None), checks=(EGRESS_OK,), published=None), (False, "")),
+        (view(node(None), checks=(EGRESS_FAILS,)), (False, "no SRv6")),
+        (view(node(None)), (False, "")),
+        (view(node(error="no VRF")), (False, "no VRF")),
+        (view(node(), gateway=None), (False, "")),
+    ],
+)
+def test_a_route_is_confirmed_by_its_hash_or_by_the_precondition_of_an_older_agent(seen, confirmation):
+    assert seen.confirmation(ACTIVE, "node-1") == confirmation
+
+
+def test_a_foreign_route_is_never_confirmed():
+    assert view(node(FOREIGN)).confirmation(ACTIVE, "node-1")[0] is False
+
+
+def test_the_route_hash_is_the_one_that_agents_of_other_versions_report():
+    assert route_id("team.web", ROUTE) == "1b0b1568b42d8045"
+    assert belongs_to(OUTDATED, "team.web") and not belongs_to(FOREIGN, "team.web")
+
+
+def test_only_the_first_dot_of_a_name_ends_the_namespace():
+    assert display_name("team.web.v2") == "team/web.v2"
+
+
+def numbers(addresses, policy, seen):
+    return {name: place.number for name, place in addresses.places(policy, seen).items()}
+
+
+def test_addresses_in_use_or_retired_are_not_allocated_again():
+    addresses = InnerAddresses([replace(ACTIVE, retired=(replace(RETIRED, number=1),))])
+    mail, chat = (replace(UNATTACHED, name=name) for name in ("team.mail", "team.chat"))
+    assert addresses.places(mail, view(node())) == {"node-1": TenantPlace(2, SID)}
+    assert numbers(addresses, chat, view(node(), node())) == {"node-1": 3, "node-2": 4}
+
+
+def test_a_node_keeps_its_address_while_it_is_silent_and_when_its_sid_changes():
+    policy = replace(ACTIVE, places={"node-1": TenantPlace(2, SID), "node-2": TenantPlace(3, "2001:db8:c2::")})
+    assert InnerAddresses([policy]).places(policy, view(None, node())) == {
+        "node-1": TenantPlace(2, SID),
+        "node-2": TenantPlace(3, SID),
+    }
+
+
+def test_an_address_that_two_policies_have_or_that_no_longer_fits_is_replaced():
+    assert numbers(InnerAddresses([ACTIVE, replace(ACTIVE, name="team.mail")]), ACTIVE, view(node())) == {"node-1": 1}
+    outside = replace(ACTIVE, places={"node-1": TenantPlace(99, SID)})
+    assert numbers(InnerAddresses([outside]), outside, view(node())) == {"node-1": 0}
+
+
+def test_nodes_get_no_address_once_the_block_is_used_up():
+    assert sorted(numbers(InnerAddresses([]), UNATTACHED, view(*[node()] * 9)).values()) == list(range(6))

@@ -1,0 +1,449 @@
+"""Which specs the leader writes and deletes for its manifests. test_intent.py runs the whole leader."""
+
+from dataclasses import astuple, replace
+
+import pytest
+
+from fsm.effects import Write
+from fsm.features import PER_FAMILY_HEALTH
+from fsm.places import AgentPlace, DesiredPlace, MachinePlace, ObservedPlace, ReportPlace, SpecPlace
+from fsm.records import (
+    TUNNEL_KNOWN,
+    AgentBase,
+    AgentRecord,
+    EdgeGatewaySpec,
+    EdgePoolReport,
+    EdgeReport,
+    EdgeSpec,
+    EgressPolicySpec,
+    GatewayDrain,
+    GatewayWitness,
+    Identity,
+    NetworkGatewaySpec,
+    NodeReport,
+    PoolRecord,
+    PoolSpec,
+    Precondition,
+    TenantPlace,
+)
+from orchestrator.config.problems import Problem
+from orchestrator.intent.loader import Intent
+from orchestrator.intent.skipped import RETAINED, Skipped
+from orchestrator.leader.intent import IntentKeeper, departed, finished, identities, let_go
+from orchestrator.store.cache import Knowledge
+from orchestrator.store.keys import DRAIN_KIND, IDENTITY_KIND, Keys
+
+A, B, C = "192.0.2.0/26", "192.0.2.64/26", "192.0.2.128/26"
+WEB, MAIL = PoolSpec("web", "", (A,), "group"), PoolSpec("mail", "", (B,), "group")
+GROUP = EdgeGatewaySpec("group", (EdgeSpec("edge-1", "203.0.113.1", 64512),), ("gw-a", "gw-b"), 64513)
+STORED_GROUP = replace(GROUP, slots={"gw-a": 0, "gw-b": 1}, edge_numbers={"edge-1": 0})
+NETWORK = NetworkGatewaySpec("net", "web", "fd00:1::/48", ("10.80.0.0/16",))
+POLICY = EgressPolicySpec("ns.out", "vpc", "attachment")
+KINDS = {
+    PoolSpec: "EIPPool",
+    EdgeGatewaySpec: "EdgeGateway",
+    NetworkGatewaySpec: "NetworkGateway",
+    EgressPolicySpec: "NetworkEgressPolicy",
+    GatewayDrain: DRAIN_KIND,
+}
+ERROR = Problem("web.yaml", "EIPPool/web", "spec", "", "wrong")
+INVALID = Intent(problems=(ERROR,))
+
+
+def key(spec):
+    return KINDS[type(spec)], spec.name
+
+
+def put(spec):
+    return Write(SpecPlace(*key(spec)), spec)
+
+
+def drop(spec):
+    return Write(SpecPlace(*key(spec)), None)
+
+
+def mark_deleted(pool, cause=None):
+    return put(replace(pool, deleted=True, deleted_by=cause or f"manifest removed (was in {pool.name}.yaml)"))
+
+
+def running(pool, state="ActiveHealthy", owner="gw-a", **fields):
+    return Write(MachinePlace("pool", pool.name), PoolRecord(pool.name, state, owner, **fields))
+
+
+def agent(role, name, **fields):
+    return Write(AgentPlace(role, name), AgentRecord(name, role, "instance", "1", **fields))
+
+
+def store(*content):
+    """Return the leader's cache with these specs and writes."""
+    cache = Knowledge(Keys("/bgplb/"), 3)
+    cache.committed([each if isinstance(each, Write) else put(each) for each in content], 1)
+    return cache
+
+
+def manifests(*specs, **fields):
+    """Return the manifests of these specs, each read from a file of its name."""
+    by_type = (tuple(each for each in specs if type(each) is type_) for type_ in list(KINDS)[:4])
+    return Intent(*by_type, **{"origins": {key(each): f"{each.name}.yaml" for each in specs}, **fields})
+
+
+def leader(*loads):
+    keeper = IntentKeeper()
+    for each in loads:
+        keeper.offer(each)
+    return keeper
+
+
+def conflicts(keeper, cache):
+    found = keeper.conflicts(cache)
+    assert all(isinstance(field, str) for each in found for field in astuple(each))
+    return [str(each) for each in found]
+
+
+# ---- removed manifests -------------------------------------------------------------------------------------------
+
+
+def test_nothing_is_missing_or_written_before_the_first_valid_load():
+    for keeper in (leader(), leader(INVALID)):
+        keeper.forget()
+        cache = store(WEB)
+        assert (keeper.readable, keeper.writes(cache), keeper.missing(cache), keeper.conflicts(cache)) == (
+            False,
+            (),
+            (),
+            (),
+        )
+    assert leader().problems == ()
+
+
+def test_an_invalid_load_changes_nothing_and_is_reported():
+    keeper = leader(manifests(WEB, MAIL))
+    assert (keeper.readable, keeper.problems) == (True, ())
+    keeper.offer(INVALID)
+    assert (keeper.readable, keeper.problems, keeper.writes(store(WEB))) == (False, (str(ERROR),), (put(MAIL),))
+
+
+def test_a_rejected_object_keeps_its_spec():
+    keeper = leader(manifests(WEB), manifests(refused={key(WEB): (ERROR,)}))
+    assert (keeper.problems, keeper.writes(store(WEB)), keeper.missing(store(WEB))) == ((str(ERROR),), (), ())
+
+
+@pytest.mark.parametrize(
+    ("spec", "deletion"),
+    [(WEB, mark_deleted(WEB)), (STORED_GROUP, put(replace(STORED_GROUP, deleted=True))), (NETWORK, drop(NETWORK))],
+)
+def test_an_object_is_deleted_once_if_this_leader_saw_its_manifest_go(spec, deletion):
+    keeper = leader(manifests(spec, MAIL), manifests(MAIL), manifests(MAIL))
+    assert (keeper.writes(store(spec, MAIL)), keeper.missing(store(spec, MAIL))) == ((deletion,), ())
+    assert keeper.writes(store(deletion, MAIL)) == ()
+
+
+def test_a_manifest_that_returns_before_the_deletion_is_written_keeps_its_object():
+    assert leader(manifests(WEB), manifests(), manifests(WEB)).writes(store(WEB)) == ()
+
+
+def test_a_deletion_has_a_cause_even_if_the_file_is_unknown():
+    keeper = leader(manifests(WEB, origins={}), manifests())
+    assert keeper.writes(store(WEB)) == (mark_deleted(WEB, "manifest removed"),)
+
+
+def test_a_new_leader_only_reports_what_its_folder_lacks_until_it_is_asked_to_prune():
+    keeper, cache = leader(manifests(MAIL)), store(WEB, MAIL, NETWORK, replace(GROUP, deleted=True))
+    assert (keeper.writes(cache), keeper.missing(cache)) == ((), (key(WEB), key(NETWORK)))
+    assert keeper.prune(cache) == (mark_deleted(WEB, "pruned"), drop(NETWORK))
+    assert keeper.prune(cache, cause="by jane")[0] == mark_deleted(WEB, "by jane")
+
+
+def test_removals_seen_before_a_change_of_leadership_are_not_carried_out():
+    keeper, cache = leader(manifests(WEB, MAIL), manifests(MAIL)), store(WEB, MAIL)
+    assert keeper.missing(cache) == ()
+    keeper.forget()
+    assert (keeper.writes(cache), keeper.missing(cache)) == ((), (key(WEB),))
+    keeper.offer(manifests())
+    assert keeper.writes(cache) == (mark_deleted(MAIL),)
+
+
+def test_what_is_missing_follows_the_manifests_and_the_store():
+    keeper, cache = leader(manifests()), store(WEB)
+    assert keeper.missing(cache) is keeper.missing(cache), "computed once"
+    cache.committed([put(MAIL)], 2)
+    assert keeper.missing(cache) == (key(MAIL), key(WEB))
+    keeper.offer(manifests(WEB))
+    assert keeper.missing(cache) == (key(MAIL),)
+
+
+def test_with_kubernetes_only_an_explicit_deletion_counts_also_for_a_new_leader():
+    keeper = leader(manifests(WEB, MAIL, deleting=frozenset()), manifests(deleting=frozenset({key(WEB)})))
+    for _ in range(2):
+        assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(WEB, "deleted through the Kubernetes API"),)
+        keeper.forget()
+
+
+def test_an_unavailable_source_deletes_nothing_then_or_on_its_return():
+    keeper, cache = leader(manifests(WEB, MAIL), manifests(skipped=(Skipped("x", "why", None),)), INVALID), store(WEB)
+    keeper.withdraw()
+    assert (keeper.readable, keeper.problems, keeper.writes(cache), keeper.conflicts(cache)) == (False, (), (), ())
+    keeper.offer(manifests())
+    assert keeper.writes(cache) == ()
+
+
+KEPT = Skipped("old/web.yaml", "in a subfolder", frozenset({key(WEB)}))
+EMPTIED, UNSEARCHED = Skipped("web.yaml", "empty", empty=True), Skipped("big.txt", "too large", None)
+PRUNE = "; 'bgplb manifests apply --prune' deletes it"
+
+
+@pytest.mark.parametrize(
+    ("skipped", "problem", "pruned"),
+    [
+        ((KEPT,), f"old/web.yaml: EIPPool/web: {RETAINED}", False),
+        ((KEPT, UNSEARCHED), f"old/web.yaml: EIPPool/web: {RETAINED}", False),
+        ((EMPTIED,), f"EIPPool/web: not deleted, because web.yaml became empty{PRUNE}", True),
+        ((UNSEARCHED,), f"EIPPool/web: not deleted, because it may be in big.txt (too large){PRUNE}", True),
+    ],
+)
+def test_a_removal_that_may_be_an_accident_is_only_reported(skipped, problem, pruned):
+    keeper, cache = leader(manifests(WEB, MAIL), manifests(MAIL), manifests(WEB, MAIL)), store(WEB, MAIL)
+    for _ in range(2):
+        keeper.offer(manifests(MAIL, skipped=skipped))
+        assert (keeper.writes(cache), conflicts(keeper, cache), bool(keeper.prune(cache))) == ((), [problem], pruned)
+    assert conflicts(keeper, store()) == conflicts(keeper, store(replace(WEB, deleted=True))) == []
+
+
+def test_a_skipped_file_protects_its_object_until_it_is_removed_too():
+    keeper = leader(manifests(WEB), manifests(MAIL), manifests(MAIL, skipped=(KEPT,)))
+    assert keeper.writes(store(WEB, MAIL)) == ()
+    keeper.offer(manifests(MAIL))
+    assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(WEB, "manifest removed (was in old/web.yaml)"),)
+
+
+def test_a_doubt_does_not_take_back_an_earlier_removal_or_cover_other_files():
+    assert leader(manifests(WEB), manifests(), manifests(skipped=(UNSEARCHED,))).writes(store(WEB)) == (
+        mark_deleted(WEB),
+    )
+    keeper = leader(manifests(WEB, MAIL), manifests(skipped=(EMPTIED, Skipped("mail.yaml", "unrelated"))))
+    assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(MAIL),)
+
+
+def test_every_kept_object_that_is_stored_is_reported():
+    keeper = leader(manifests(WEB, MAIL), manifests(skipped=(UNSEARCHED,)))
+    assert [each.object for each in keeper.conflicts(store(WEB))] == ["EIPPool/web"]
+
+
+# ---- egress policies, which have a state machine of their own ----------------------------------------------------
+
+
+ATTACHED = replace(POLICY, state="Installing", gateway="net", pool="web", places={"node-1": TenantPlace(0, "fd00:9::")})
+
+
+def last_step(writes):
+    (policy,) = (each.value for each in writes if each.place == put(POLICY).place)
+    return policy.state, policy.history[-1].at_ms
+
+
+@pytest.mark.parametrize(("now", "at_ms"), [((), 0), ((7,), 7)])
+def test_a_policy_is_advanced_and_deleted_by_its_state_machine(now, at_ms):
+    cache = store(NETWORK, ATTACHED)
+    assert last_step(leader(manifests(NETWORK, POLICY)).writes(store(NETWORK), *now)) == ("Unattached", at_ms)
+    assert last_step(leader().writes(cache, *now)) == ("NodeSilent", at_ms), "even without manifests"
+    assert last_step(leader(manifests(NETWORK, POLICY), manifests(NETWORK)).writes(cache, *now)) == (
+        "Terminating",
+        at_ms,
+    )
+    assert last_step(leader(manifests(NETWORK)).prune(cache, *now)) == ("Terminating", at_ms)
+
+
+def test_a_terminating_policy_is_not_missing():
+    assert leader(manifests()).missing(store(replace(ATTACHED, state="Terminating"))) == ()
+
+
+def test_a_network_gateway_is_stored():
+    assert leader(manifests(NETWORK)).writes(store()) == (put(NETWORK),)
+
+
+# ---- changed manifests -------------------------------------------------------------------------------------------
+
+
+def test_a_running_pool_keeps_its_edge_gateway():
+    keeper = leader(manifests(moved := replace(WEB, gateway_ref="other")))
+    assert (keeper.writes(store(WEB)), keeper.conflicts(store(WEB))) == ((put(moved),), ())
+    assert keeper.writes(store(WEB, running(WEB))) == ()
+    assert conflicts(keeper, store(WEB, running(WEB))) == [
+        "EIPPool/web: spec.gatewayRef: value 'other': must be 'group' as before; to change it, delete the pool first"
+    ]
+
+
+GROWN = replace(WEB, addresses=(A, B))
+
+
+@pytest.mark.parametrize(
+    ("holder", "load"),
+    [
+        (MAIL, manifests(GROWN)),
+        (MAIL, manifests(GROWN, replace(MAIL, addresses=(C,), gateway_ref="other"))),
+        (MAIL, manifests(GROWN, MAIL, refused={key(MAIL): ()})),
+        (replace(MAIL, deleted=True), manifests(GROWN, replace(MAIL, addresses=(C,)))),
+    ],
+    ids=["missing", "may not change", "rejected", "being deleted"],
+)
+def test_a_pool_waits_for_a_prefix_that_a_running_pool_keeps(holder, load):
+    keeper, cache = leader(load), store(WEB, running(WEB), holder, running(MAIL))
+    assert put(GROWN) not in keeper.writes(cache)
+    assert "EIPPool/web: spec.addresses: as before until mail is gone" in conflicts(keeper, cache)
+    assert put(GROWN) in keeper.writes(store(WEB, running(WEB), holder))
+
+
+def test_running_pools_swap_prefixes_at_once():
+    web, mail = replace(WEB, addresses=(B,)), replace(MAIL, addresses=(A,))
+    keeper = leader(manifests(web, mail))
+    assert keeper.writes(store(WEB, running(WEB), MAIL, running(MAIL))) == (put(web), put(mail))
+
+
+def test_a_waiting_pool_makes_others_wait_for_its_old_prefix():
+    old = PoolSpec("old", "", (C,), "group")
+    keeper = leader(manifests(replace(WEB, addresses=(B,)), replace(MAIL, addresses=(A, C))))
+    cache = store(WEB, MAIL, old, *map(running, (WEB, MAIL, old)))
+    assert keeper.writes(cache) == ()
+    assert [each.allowed for each in keeper.conflicts(cache)] == [
+        f"as before until {x} is gone" for x in ("old", "mail")
+    ]
+
+
+def test_a_pool_does_not_wait_for_itself():
+    wider = replace(WEB, addresses=("192.0.2.0/25",))
+    assert leader(manifests(wider)).writes(store(replace(WEB, deleted=True), running(WEB))) == (put(wider),)
+
+
+SESSION = "10.10.0.200"
+GATEWAY = Write(SpecPlace(IDENTITY_KIND, "node.gw-a"), Identity("node", "gw-a", "key", SESSION))
+
+
+@pytest.mark.parametrize(
+    ("stored", "fields", "in_use"),
+    [
+        ((GATEWAY, STORED_GROUP), {}, True),
+        ((replace(MAIL, session_addresses=(SESSION,)),), {}, True),
+        ((replace(MAIL, session_addresses=(SESSION,)),), {"refused": {key(MAIL): ()}}, True),
+        ((replace(MAIL, session_addresses=(SESSION,), deleted=True),), {"refused": {key(MAIL): ()}}, False),
+    ],
+)
+def test_a_session_address_is_left_out_while_a_stored_object_uses_it(stored, fields, in_use):
+    web = replace(WEB, session_addresses=(SESSION,))
+    keeper, cache = leader(manifests(web, **fields)), store(*stored)
+    assert keeper.writes(cache) == (put(WEB if in_use else web),)
+    assert [each.file for each in keeper.conflicts(cache)] == ["web.yaml"] * in_use
+    assert [each.file for each in leader(manifests(web, **fields, origins={})).conflicts(cache)] == [""] * in_use
+
+
+def test_a_session_conflict_hides_no_other_problem():
+    keeper = leader(manifests(replace(WEB, gateway_ref="other"), replace(MAIL, session_addresses=(SESSION,))))
+    found = keeper.conflicts(store(WEB, running(WEB), GATEWAY, STORED_GROUP))
+    assert [each.field for each in found] == ["spec.gatewayRef", "spec.sessionAddresses[0]"]
+
+
+def test_a_pool_keeps_its_locator_while_its_network_gateway_stays_without_a_manifest():
+    cache, other = store(located := replace(WEB, locator=NETWORK.locator), NETWORK), replace(WEB, locator="fd00:2::/48")
+    assert leader(manifests(WEB)).writes(cache) == ()
+    assert leader(manifests(other)).writes(cache) == (put(other),)
+    assert leader(manifests(located, NETWORK), manifests(WEB)).writes(cache) == (put(WEB), drop(NETWORK))
+
+
+def test_gateways_and_edges_keep_their_indices():
+    assert leader(manifests(GROUP)).writes(store()) == (put(STORED_GROUP),)
+    assert (
+        leader(manifests(GROUP)).writes(store(replace(GROUP, slots={"gw-a": 7, "gw-b": 3}, edge_numbers={"edge-1": 5})))
+        == ()
+    )
+
+
+def test_tunnels_get_ipv6_for_a_pool_of_their_own_group():
+    pool = replace(WEB, addresses=("2001:db8::/64",))
+    for each, writes in ((pool, (put(replace(STORED_GROUP, ipv6=True)),)), (replace(pool, gateway_ref="other"), ())):
+        assert leader(manifests(GROUP, each)).writes(store(STORED_GROUP, each)) == writes
+
+
+@pytest.mark.parametrize(
+    ("edge", "removed"),
+    [
+        ((), False),
+        ((agent("edge", "edge-1"),), False),
+        ((agent("edge", "edge-1", capabilities=(PER_FAMILY_HEALTH,)),), True),
+    ],
+)
+def test_tunnels_lose_ipv6_only_if_every_edge_copes(edge, removed):
+    writes = leader(manifests(GROUP)).writes(store(replace(STORED_GROUP, ipv6=True), *edge))
+    assert writes == (put(STORED_GROUP),) * removed
+
+
+def report(owner, **fields):
+    return Write(ObservedPlace("edge", "edge-1", "pool", "web"), EdgePoolReport(1, owner, **fields))
+
+
+@pytest.mark.parametrize(
+    ("observed", "kept"),
+    [
+        ((running(WEB, owner="gw-b"), running(MAIL)), True),
+        ((running(WEB, "Draining", target="gw-b"),), True),
+        ((running(WEB, "Draining", previous="gw-b"),), True),
+        ((running(WEB, previous="gw-b"), report("gw-a", lingering=True)), True),
+        ((running(WEB), report("gw-b")), True),
+        ((running(WEB), report("gw-b", removed=True)), False),
+        ((running(WEB, previous="gw-b"), report("gw-a")), False),
+    ],
+)
+def test_a_removed_gateway_keeps_its_tunnels_while_it_may_carry_a_pool(observed, kept):
+    (write,) = leader(manifests(replace(GROUP, gateways=("gw-a",)))).writes(store(STORED_GROUP, *observed))
+    assert (write.value.gateways, write.value.leaving) == ((("gw-a", "gw-b"), ("gw-b",)) if kept else (("gw-a",), ()))
+
+
+# ---- cleaning up -------------------------------------------------------------------------------------------------
+
+
+def test_a_deleted_spec_goes_once_nothing_needs_it():
+    web, group = replace(WEB, deleted=True), replace(GROUP, deleted=True)
+    assert finished(store(web, group)) == (drop(web), drop(group))
+    assert finished(store(web, running(WEB), group)) == finished(store(WEB, group)) == finished(store(GROUP)) == ()
+
+
+def test_an_identity_is_written_when_an_agent_has_a_new_key_address_or_certificate():
+    registered = agent("node", "gw-a", public_key="key", lan_address=SESSION, sync_certificate="certificate")
+    write = replace(GATEWAY, value=replace(GATEWAY.value, sync_certificate="certificate"))
+    assert identities(store(registered, GATEWAY)) == (write,)
+    assert identities(store(registered, write)) == identities(store(agent("node", "gw-a"))) == ()
+
+
+@pytest.mark.parametrize(("role", "name"), [("node", "gw-a"), ("edge", "edge-1")])
+def test_an_identity_goes_once_its_agent_is_neither_listed_nor_running(role, name):
+    identity = Write(SpecPlace(IDENTITY_KIND, f"{role}.{name}"), Identity(role, name, "key"))
+    assert departed(store(identity)) == (replace(identity, value=None),)
+    assert departed(store(identity, GROUP)) == departed(store(identity, agent(role, name))) == ()
+
+
+def test_a_drain_goes_once_its_gateway_is_not_listed():
+    drain = GatewayDrain("gw-a", "upgrade", "jane")
+    assert (departed(store(drain)), departed(store(drain, GROUP))) == ((drop(drain),), ())
+
+
+NO_TUNNELS = NodeReport("instance", False, (Precondition(TUNNEL_KNOWN, False),))
+
+
+@pytest.mark.parametrize(
+    ("role", "name", "reported", "goes"),
+    [
+        ("node", "gw-a", NO_TUNNELS, True),
+        (
+            "node",
+            "gw-a",
+            NodeReport("i", False, (Precondition(TUNNEL_KNOWN, True), Precondition("other", False))),
+            False,
+        ),
+        ("node", "gw-a", None, False),
+        ("edge", "edge-1", EdgeReport("instance"), True),
+        ("edge", "edge-1", EdgeReport("instance", {"gw-a": GatewayWitness()}), False),
+    ],
+)
+def test_the_desired_state_of_a_removed_agent_goes_once_it_reports_no_tunnels(role, name, reported, goes):
+    place = DesiredPlace(role, name, "group", "group")
+    empty, status = Write(place, AgentBase()), Write(ReportPlace(role, name), reported)
+    assert let_go(store(empty, status, agent(role, name))) == (place,) * goes
+    assert let_go(store(empty, status)) == let_go(store(empty, status, agent(role, name), GROUP)) == ()
+    assert let_go(store(Write(place, AgentBase(accept=(A,))), status, agent(role, name))) == ()
