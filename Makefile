@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export MYPY_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bgplb/mypy
 
 .DEFAULT_GOAL := help
-.PHONY: help python setup demo demo-kubernetes demo-egress check test test-system test-debian13 chaos fuzz sim vm image packages containers lint quick every docs site crds bench bench-rivals setup-traffic bench-traffic measure figures soak lock clean
+.PHONY: help python setup demo demo-kubernetes demo-egress check test test-system test-debian13 chaos fuzz mutants sim vm image packages containers lint quick every docs site crds bench bench-rivals setup-traffic bench-traffic measure figures soak lock clean
 
 help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
@@ -67,6 +67,13 @@ chaos: setup ## the full fault injection suite, with packet counts; needs an idl
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
 	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/trust/test_intake.py -s
+
+mutants: setup $(BUILD)/mutants/tool ## check that quick tests catch mutations of the safety code (minutes; TARGETS=fencing; SURVIVORS=1: only those)
+	$(BIN)/python -m tests.mutants $(TARGETS) $(if $(SURVIVORS),--survivors)
+
+$(BUILD)/mutants/tool: tests/mutants/requirements.lock | setup
+	rm -rf $@
+	$(BIN)/pip install --quiet --require-hashes --no-deps --only-binary :all: --target $@ --requirement $<
 
 sim: setup ## simulate faults on virtual time (SEEDS=10000: number of runs; SEED=25: replay one with its log)
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED) $(if $(ONLY),--only $(ONLY)),--seeds $(or $(SEEDS),1000) --beside $$(nproc))
@@ -139,11 +146,12 @@ COMPILE := $(BIN)/pip-compile --quiet --generate-hashes --allow-unsafe --no-stri
 $(BIN)/pip-compile:
 	$(MAKE) setup
 
-lock: $(BIN)/pip-compile ## update both lock files to match pyproject.toml (UPGRADE=1: to the newest allowed versions)
+lock: $(BIN)/pip-compile ## update the lock files to match pyproject.toml (UPGRADE=1: to the newest allowed versions)
 	$(COMPILE) $(if $(UPGRADE),--upgrade) --extra dev --extra kubernetes --output-file requirements.lock pyproject.toml
 	@# Start from the full lock, so that production gets a subset with the same versions.
 	cp requirements.lock requirements-run.lock
 	$(COMPILE) --build-deps-for wheel --extra kubernetes --output-file requirements-run.lock pyproject.toml
+	$(COMPILE) $(if $(UPGRADE),--upgrade) --output-file tests/mutants/requirements.lock tests/mutants/requirements.in
 	rm -rf *.egg-info # left by the build; its entry points would shadow those in .venv
 
 clean: ## remove build output and caches, except .venv

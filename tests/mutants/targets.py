@@ -1,0 +1,42 @@
+"""The safety code that `make mutants` mutates, and the quick tests that must notice."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class Group(NamedTuple):
+    sources: Mapping[str, tuple[str, ...]]
+    """Each file with the functions, classes or methods to mutate; none means the whole file."""
+    tests: tuple[str, ...]
+
+
+GROUPS = {
+    "fencing": Group({"fsm/fence.py": ()}, ("tests/fsm/test_fence.py",)),
+    "plans": Group(
+        {
+            "orchestrator/agents/edge/plans.py": (),
+            "fsm/choice.py": ("successors", "moves_itself"),
+            "fsm/evaluate.py": ("_plan_outdated",),
+            "fsm/pool_acts.py": ("arm", "outbid"),
+        },
+        ("tests/agents/test_plan_choice.py", "tests/fsm/test_arming.py"),
+    ),
+    "tokens": Group({"orchestrator/site/join/registry.py": ()}, ("tests/cli/test_join_tokens.py",)),
+    "ports": Group(
+        {
+            "orchestrator/kube/port_claims.py": (),
+            "orchestrator/agents/edge/port_mappings.py": ("PortMappings._usable", "_is_reachable"),
+            "dataplane/host/sockets.py": ("ports_in_use",),
+        },
+        ("tests/leader/test_port_claims.py", "tests/agents/test_port_mappings.py"),
+    ),
+    "deletion": Group({"orchestrator/leader/intent.py": ()}, ("tests/leader/test_intent_writes.py",)),
+    "policy": Group(
+        {"fsm/policy/table.py": (), "fsm/policy/failover.py": (), "fsm/policy/core.py": (), "fsm/policy/view.py": ()},
+        ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py"),
+    ),
+    "verdicts": Group(
+        {"orchestrator/status/verdict.py": (), "fsm/availability.py": (), "fsm/served.py": ()},
+        ("tests/cli/test_verdict_rules.py", "tests/fsm/test_availability.py"),
+    ),
+}
