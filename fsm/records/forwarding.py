@@ -60,7 +60,7 @@ class PortMapping(PortRule):
     """On an edge: sends ports of `address` to the pool address `to`. An empty `address` means all of the edge's own."""
 
     def declined(self, why: str) -> str:
-        """Return the text of the fault by which an edge declines this mapping."""
+        """Return the text of the fault by which an edge declines this mapping. Released leaders match its beginning."""
         return f"{self.label} is not forwarded: {why}"
 
 

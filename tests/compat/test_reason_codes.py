@@ -75,3 +75,7 @@ def test_the_fault_of_a_released_edge_names_its_port_mapping():
     label = PortMapping("", "tcp", 111, 111, "192.0.2.12").label
     assert decode(json.dumps(released).encode(), PathFault).mapping == label
     assert decode(encode(PathFault("in-use", "any wording", mapping=label)), PathFault).mapping == label
+
+
+def test_our_fault_begins_with_the_words_that_released_leaders_match():
+    assert PortMapping("", "tcp", 111, 111, "192.0.2.12").declined("why") == "111/tcp is not forwarded: why"

@@ -164,7 +164,8 @@ class PortMappings(Duty):
                 yield replace(mapping, port=below + 1, end_port=above - 1)
 
     def _fault(self, mapping: PortMapping, kind: str, why: str, fix: str) -> None:
-        self._faults.append(PathFault(kind, mapping.declined(why), (str(ip_network(mapping.to)),), fix=fix))
+        target = str(ip_network(mapping.to))
+        self._faults.append(PathFault(kind, mapping.declined(why), (target,), fix=fix, mapping=mapping.label))
 
     def _routes(self, extra: set[str]) -> Iterator[Route]:
         """Yield routes into a tunnel for `extra`, the port mappings' public addresses that the edge does not have.
