@@ -3,8 +3,6 @@
 They travel inside the WireGuard tunnel, which authenticates them, and need neither etcd nor a leader. The edge also
 forwards Internet traffic into that tunnel, so only datagrams with TTL 255 count (RFC 5082). Both ends send from and to
 the same port, so that a stateful firewall on either takes what arrives for a reply and needs no rule.
-
-An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
 """
 
 import socket

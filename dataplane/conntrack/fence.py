@@ -16,7 +16,8 @@ from pathlib import Path
 from dataplane.conntrack.control import Sharing, read_heartbeat
 from dataplane.errors import KernelRefused
 from dataplane.neighbours import Announcer
-from dataplane.rtnetlink.query import ACK, Queries
+from dataplane.rtnetlink.transport import NetlinkSocket
+from dataplane.rtnetlink.wire import ACK
 from fsm.ports import Clock
 
 HUNG_S = 0.75
@@ -65,5 +66,5 @@ def _delete(interface: str, address: str) -> None:
     host = ip_address(address)
     family = socket.AF_INET if host.version == 4 else socket.AF_INET6
     header = struct.pack("=BBxxI", family, host.max_prefixlen, socket.if_nametoindex(interface))
-    with closing(Queries(socket.NETLINK_ROUTE)) as netlink:
+    with closing(NetlinkSocket(socket.NETLINK_ROUTE)) as netlink:
         netlink.ask(_RTM_DELADDR, header, {_IFA_LOCAL: host.packed, _IFA_ADDRESS: host.packed}, ACK)

@@ -4,17 +4,16 @@ import errno
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.wire import Connection
 from dataplane.errors import KernelRefused
-from dataplane.host.socket_filter import ALL, IS, LOAD_4, NOTHING, RETURN, attach
-from dataplane.host.sockets import set_receive_buffer
+from dataplane.host.socket_filter import ALL, IS, LOAD_4, NOTHING, RETURN
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket, open_socket
+from dataplane.rtnetlink.wire import HEADER
 
-_NETLINK_NETFILTER, _SOL_NETLINK, _ADD_MEMBERSHIP = 12, 270, 1
 _EVENT_GROUPS = (1, 2, 3)
 """NFNLGRP_CONNTRACK_NEW, _UPDATE and _DESTROY."""
 _BUFFER_BYTES, _DUMP_BYTES, _MESSAGE_BYTES = 64 << 20, 1 << 16, 4096
@@ -28,13 +27,6 @@ STICKY = wire.SEEN_REPLY | wire.ASSURED
 """The kernel never clears these bits, so an update without them is a new flow with the same tuple."""
 _TIMEOUTS = Path("/proc/sys/net/netfilter")
 _STATES = ("syn_sent", "syn_recv", "established", "fin_wait", "close_wait", "last_ack", "time_wait", "close")
-
-
-def _open() -> socket.socket:
-    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, _NETLINK_NETFILTER)
-    set_receive_buffer(opened, _BUFFER_BYTES)
-    opened.bind((0, 0))
-    return opened
 
 
 def _seconds(name: str) -> int:
@@ -55,14 +47,15 @@ class Table:
     def __init__(self, mask: int = 0) -> None:
         """Open the netlink sockets. `mask` selects the conntrack mark bits that identify the edge a flow came from."""
         self._mask = mask
-        self.news, self.listing, self._requests = _open(), _open(), _open()
-        """`news` is readable when `events` has something, and `listing` when `listed` has."""
-        for group in _EVENT_GROUPS:
-            self.news.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
+        self._requests = NetlinkSocket(NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES)
         # Reading the events of our own writes would cost a standby as much as the writes.
-        own = socket.htonl(self._requests.getsockname()[0])
-        drop, keep = (RETURN, 0, 0, NOTHING), (RETURN, 0, 0, ALL)
-        attach(self.news, [(LOAD_4, 0, 0, _PORT_ID_OFFSET), (IS, 0, 1, own), drop, keep])
+        own = socket.htonl(self._requests.open().getsockname()[0])
+        others = (LOAD_4, 0, 0, _PORT_ID_OFFSET), (IS, 0, 1, own), (RETURN, 0, 0, NOTHING), (RETURN, 0, 0, ALL)
+        self.news = open_socket(
+            NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES, groups=_EVENT_GROUPS, packet_filter=others
+        )
+        self.listing = open_socket(NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES)
+        """`news` is readable when `events` has something, and `listing` when `listed` has."""
         self.refused: Counter[str] = Counter()
         """Writes that the kernel rejected, by errno name."""
         self.read_timeouts()
@@ -93,7 +86,7 @@ class Table:
         for data in latest.values():
             if (one := wire.event(data)) is None:
                 continue
-            if wire.HEADER.unpack_from(data)[1] == wire.DELETE:
+            if HEADER.unpack_from(data)[1] == wire.DELETE:
                 found.destroyed.append(one)
             elif one.protocol == wire.TCP and not one.state:
                 stateless.append(one)
@@ -119,7 +112,7 @@ class Table:
 
     def begin_list(self) -> None:
         """Ask the kernel to dump the whole conntrack table; `listed` then returns the entries in batches."""
-        self.listing.send(wire.message(wire.GET, wire.DUMP, 0, b""))
+        self.listing.send(wire.dumping())
 
     def listed(self) -> tuple[Sequence[Connection], bool]:
         """Return the next entries of the conntrack dump started by `begin_list`, and whether the dump is complete.
@@ -213,22 +206,14 @@ class Table:
         return replies
 
     def _send(self, requests: Sequence[bytes]) -> list[Connection | int | None]:
-        """Send ctnetlink requests in batches, and return the result of each: an entry, an errno, or 0 for success.
-
-        The kernel handles requests inside send(), so every reply is queued by the time that it returns.
-        """
-        replies: list[Connection | int | None] = [0] * len(requests)
-        numbered = [wire.numbered(request, index) for index, request in enumerate(requests)]
+        """Send ctnetlink requests in batches, and return the result of each: an entry, an errno, or 0 for success."""
+        replies: list[bytes | int | None] = []
         try:
-            for first in range(0, len(numbered), _REQUESTS_PER_SEND):
-                self._requests.send(b"".join(numbered[first : first + _REQUESTS_PER_SEND]))
-                with suppress(BlockingIOError):
-                    while data := self._requests.recv(_MESSAGE_BYTES):
-                        for _, _, reply in wire.parse(data):
-                            replies[wire.HEADER.unpack_from(data)[3]] = reply
+            for first in range(0, len(requests), _REQUESTS_PER_SEND):
+                replies += self._requests.batch(requests[first : first + _REQUESTS_PER_SEND], wire.numbered)
         except OSError as error:
             raise KernelRefused(error.errno or 0, "access the conntrack table") from error
-        return replies
+        return [wire.decode(reply) if isinstance(reply, bytes) else reply or 0 for reply in replies]
 
     def close(self) -> None:
         """Close all sockets."""

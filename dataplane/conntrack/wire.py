@@ -12,16 +12,16 @@ from functools import cache, lru_cache
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from dataplane.rtnetlink.wire import ACK, CREATE, DUMP, EXCLUSIVE, HEADER, REQUEST, attribute, error_code
+
 TCP, UDP = socket.IPPROTO_TCP, socket.IPPROTO_UDP
 NEW, GET, DELETE = 0x100, 0x101, 0x102
 """IPCTNL_MSG_CT_*: create or update, read, delete. Kernel events are NEW or DELETE."""
 ERROR, DONE = 2, 3
-REQUEST, ACK, EXCLUSIVE, CREATE, DUMP = 0x1, 0x4, 0x200, 0x400, 0x300
 SEEN_REPLY, ASSURED, CONFIRMED, SEQ_ADJUST = 0x2, 0x4, 0x8, 0x40
 ESTABLISHED, CLOSED = 3, 8
 """TCP states (enum tcp_conntrack); 4 to 8 are closing states."""
 
-HEADER = struct.Struct("=IHHII")
 _FAMILY = struct.Struct("=BBH")
 _ATTRIBUTE = struct.Struct("=HH")
 _BODY = HEADER.size + _FAMILY.size
@@ -91,22 +91,24 @@ class Connection(NamedTuple):
 
 
 def parse(data: bytes) -> Iterator[tuple[int, int, Connection | int | None]]:
-    """Yield (type, port ID, content) per ctnetlink message.
-
-    The content is a conntrack entry, an errno, or None for an unsupported entry.
-    """
+    """Yield (type, port ID, content) per ctnetlink message: an entry, an errno, or None for an unsupported entry."""
     offset, end = 0, len(data)
     while offset + HEADER.size <= end:
         length, kind, _flags, _sequence, port = HEADER.unpack_from(data, offset)
         if length < HEADER.size or offset + length > end:
             return
-        body = offset + HEADER.size
+        body = data[offset + HEADER.size : offset + length]
         if kind in (NEW, DELETE):
-            one = _connection(data, body + _FAMILY.size, offset + length)
-            yield kind, port, one if one is not None and (one.protocol == TCP) == (one.state > 0) else None
-        elif kind in (ERROR, DONE) and length >= HEADER.size + 4:
-            yield kind, port, -int.from_bytes(data[body : body + 4], "little", signed=True)
+            yield kind, port, decode(body)
+        elif kind in (ERROR, DONE) and len(body) >= 4:
+            yield kind, port, error_code(body)
         offset += (length + 3) & ~3
+
+
+def decode(body: bytes) -> Connection | None:
+    """Parse the body of a ctnetlink reply into an entry, or return None if the flow is unsupported."""
+    one = _connection(body, _FAMILY.size, len(body))
+    return one if one is not None and (one.protocol == TCP) == (one.state > 0) else None
 
 
 def event_key(data: bytes) -> bytes:
@@ -128,7 +130,7 @@ def _connection(data: bytes, offset: int, end: int) -> Connection | None:
         if layout.headers.unpack_from(data, offset) == layout.expected:
             break
     else:
-        if (new := _layout(data[offset:end])) is None:
+        if end < offset or (new := _layout(data[offset:end])) is None:
             return None
         if len(_layouts) >= _MAX_LAYOUTS:
             _layouts.clear()
@@ -181,10 +183,6 @@ def _layout(attributes: bytes) -> _Layout | None:
     return _Layout(struct.Struct(headers), struct.unpack_from(headers, attributes), struct.Struct(values), ordered)
 
 
-def _attribute(kind: int, data: bytes) -> bytes:
-    return _ATTRIBUTE.pack(len(data) + 4, kind) + data + bytes(-len(data) % 4)
-
-
 def _tuple(kind: int, protocol: int, source: bytes, source_port: bytes, target: bytes, target_port: bytes) -> bytes:
     size = len(source)
     first = 1 if size == 4 else 3
@@ -197,8 +195,8 @@ def _tuple(kind: int, protocol: int, source: bytes, source_port: bytes, target: 
 def _translation(kind: int, address: bytes, port: bytes) -> bytes:
     """Encode a ctnetlink NAT attribute that maps a flow to exactly this address and port."""
     lowest, highest = (1, 2) if len(address) == 4 else (4, 5)
-    ports = _attribute(_NESTED | 3, _attribute(1, port) + _attribute(2, port))
-    return _attribute(_NESTED | kind, _attribute(lowest, address) + _attribute(highest, address) + ports)
+    ports = attribute(_NESTED | 3, attribute(1, port) + attribute(2, port))
+    return attribute(_NESTED | kind, attribute(lowest, address) + attribute(highest, address) + ports)
 
 
 def numbered(request: bytes, sequence: int) -> bytes:
@@ -224,6 +222,11 @@ def _template(request: bytes) -> bytes:
 def _placeholders(protocol: int, address_bytes: int) -> tuple[int, bytes, bytes, bytes, bytes]:
     address, port = _HOLE * (address_bytes // 2), _HOLE
     return protocol, address, port, address, port
+
+
+def dumping(filters: bytes = b"") -> bytes:
+    """Encode a ctnetlink request for all conntrack entries that match the attributes in `filters`."""
+    return message(GET, DUMP, 0, filters)
 
 
 def reading(one: Connection) -> bytes:
@@ -270,7 +273,7 @@ def _creating(
     body = _tuple(_ORIGINAL, *ends) + _tuple(_REPLY, *ends) + _state_attributes(state, status)
     body += _translation(_NAT_SOURCE, *ends[1:3]) if source_nat else b""
     body += _translation(_NAT_TARGET, *ends[1:3]) if target_nat else b""
-    body += _attribute(_MARK, _HOLE * 2) if mark else b""
+    body += attribute(_MARK, _HOLE * 2) if mark else b""
     return _template(message(NEW, ACK | CREATE | EXCLUSIVE, _VERSIONS[size], body))
 
 
@@ -284,19 +287,19 @@ def changing(one: Connection, mask: int) -> bytes:
 @lru_cache(maxsize=1024)
 def _changing(protocol: int, size: int, state: int, status: int, mark: bool) -> bytes:
     body = _tuple(_ORIGINAL, *_placeholders(protocol, size)) + _state_attributes(state, status)
-    body += _attribute(_MARK, _HOLE * 2) + _attribute(_MARK_MASK, _HOLE * 2) if mark else b""
+    body += attribute(_MARK, _HOLE * 2) + attribute(_MARK_MASK, _HOLE * 2) if mark else b""
     return _template(message(NEW, ACK, _VERSIONS[size], body))
 
 
 def _state_attributes(tcp_state: int, status: int) -> bytes:
-    body = _attribute(_STATUS, struct.pack("!I", status | CONFIRMED))
-    body += _attribute(_TIMEOUT, _HOLE * 2)
+    body = attribute(_STATUS, struct.pack("!I", status | CONFIRMED))
+    body += attribute(_TIMEOUT, _HOLE * 2)
     if not tcp_state:
         return body
     # TCP windows are not replicated, so the kernel must not check them.
     flags = bytes([_BE_LIBERAL | _SACK | (_CLOSES if tcp_state > ESTABLISHED else 0)] * 2)
-    state = _attribute(1, bytes([tcp_state])) + _attribute(4, flags) + _attribute(5, flags)
-    return body + _attribute(_NESTED | _PROTOCOL_STATE, _attribute(_NESTED | 1, state))
+    state = attribute(1, bytes([tcp_state])) + attribute(4, flags) + attribute(5, flags)
+    return body + attribute(_NESTED | _PROTOCOL_STATE, attribute(_NESTED | 1, state))
 
 
 def pack(age_s: int, one: Connection, mask: int) -> bytes:

@@ -9,12 +9,13 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
-from dataplane.rtnetlink.query import DUMP, Queries
+from dataplane.rtnetlink.transport import NETLINK_SOCK_DIAG, NetlinkSocket
+from dataplane.rtnetlink.wire import DUMP
 
 STALLED_AFTER = 3
 """Samples in a row in which a queue has not shrunk and its program holds no connection."""
 
-_NETLINK_SOCK_DIAG, _BY_FAMILY = 4, 20
+_BY_FAMILY = 20
 _LISTENING, _CONNECTED = 1 << 10, 1 << 1 | 1 << 4 | 1 << 5 | 1 << 8
 """Bit masks of TCP states: LISTEN; ESTABLISHED, FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT."""
 _REQUEST, _REPLY = struct.Struct("=BBxxI2s46x"), struct.Struct("=4x2s2x16s28x4xI8xI")
@@ -50,11 +51,11 @@ class AcceptQueue:
 
     def _sockets(self, states: int) -> Iterator[_Socket]:
         own = self._address.packed
-        with suppress(KernelRefused), closing(Queries(_NETLINK_SOCK_DIAG)) as queries:
+        with suppress(KernelRefused), closing(NetlinkSocket(NETLINK_SOCK_DIAG)) as sock:
             for family in (socket.AF_INET, socket.AF_INET6) if self._address.version == 4 else (socket.AF_INET6,):
                 request = _REQUEST.pack(family, socket.IPPROTO_TCP, states, self._port.to_bytes(2))
                 wanted = own.ljust(16, b"\0") if family == socket.AF_INET else (bytes(10) + b"\xff\xff" + own)[-16:]
-                for reply in queries.ask(_BY_FAMILY, request, {}, DUMP):
+                for reply in sock.ask(_BY_FAMILY, request, {}, DUMP):
                     port, address, queued, inode = _REPLY.unpack_from(reply)
                     if int.from_bytes(port) == self._port and address in (wanted, bytes(16)):
                         yield _Socket(queued, inode != 0)

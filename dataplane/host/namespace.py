@@ -7,7 +7,7 @@ on purpose, and its body must not await. Sockets opened and processes started in
 import ctypes
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 from dataplane.errors import KernelRefused
@@ -26,15 +26,16 @@ def namespace_path(namespace: str) -> Path:
     return Path(namespace) if "/" in namespace else NETNS_DIR / namespace
 
 
-@contextmanager
-def entered(namespace: str | None) -> Iterator[None]:
+def entered(namespace: str | None) -> AbstractContextManager[None]:
     """Run the block in a network namespace, given by name or path. None keeps the current one.
 
     Raises KernelRefused if it does not exist or may not be entered.
     """
-    if namespace is None:
-        yield
-        return
+    return nullcontext() if namespace is None else _entered(namespace)  # a generator would slow each route write
+
+
+@contextmanager
+def _entered(namespace: str) -> Iterator[None]:
     original = os.open(_CURRENT, os.O_RDONLY | os.O_CLOEXEC)
     try:
         with opened(namespace) as target:

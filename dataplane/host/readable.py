@@ -14,7 +14,7 @@ class Readable:
     error, such as a netlink overrun (docs/decisions/0028).
     """
 
-    def __init__(self, descriptor: int, on_readable: Callable[[], None]) -> None:
+    def __init__(self, descriptor: int, on_readable: Callable[[], object]) -> None:
         """Start watching the socket `descriptor`.
 
         Raises KernelRefused, for example when out of descriptors. The caller must then close the socket.

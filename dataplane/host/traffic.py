@@ -8,15 +8,17 @@ from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
+from dataplane.rtnetlink.transport import NetlinkSocket
+from dataplane.rtnetlink.wire import message
 
 _FILE = Path("/proc/self/net/dev")
 """Unlike /sys, this file always reflects the process's own network namespace."""
 
-_RTM_NEWSTATS, _RTM_GETSTATS, _NLM_F_REQUEST, _FILTER_LINK_64 = 92, 94, 1, 1
-_REQUEST = struct.Struct("=IHH8x4xII")
-"""nlmsghdr and if_stats_msg (linux/if_link.h)."""
-_REPLY = struct.Struct("=4xH10x12x4x4Q")
-"""The message type, and the start of rtnl_link_stats64: packets received and sent, bytes received and sent."""
+_RTM_GETSTATS, _FILTER_LINK_64 = 94, 1
+_REQUEST = struct.Struct("=4xII")
+"""if_stats_msg (linux/if_link.h)."""
+_REPLY = struct.Struct("=12x4x4Q")
+"""The start of rtnl_link_stats64: packets received and sent, bytes received and sent."""
 
 
 class Traffic(NamedTuple):
@@ -44,28 +46,23 @@ class Counters:
 
     def __init__(self, device: str, namespace: str | None = None) -> None:
         self._device, self._namespace = device, namespace
-        self._socket: socket.socket | None = None
+        self._socket = NetlinkSocket(socket.NETLINK_ROUTE, namespace)
         self._request = b""
 
     def read(self) -> Traffic | None:
         """Return the interface's current byte and packet counters, or None if it does not exist."""
         try:
-            if self._socket is None:
+            if not self._request:
                 with entered(self._namespace):
                     index = socket.if_nametoindex(self._device)
-                    self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
-                self._request = _REQUEST.pack(_REQUEST.size, _RTM_GETSTATS, _NLM_F_REQUEST, index, _FILTER_LINK_64)
-            self._socket.send(self._request)  # the kernel replies within this call
-            kind, received, sent, received_bytes, sent_bytes = _REPLY.unpack_from(self._socket.recv(512))
-            if kind == _RTM_NEWSTATS:
-                return Traffic(received_bytes, received, sent_bytes, sent)
+                self._request = message(_RTM_GETSTATS, 0, _REQUEST.pack(index, _FILTER_LINK_64))
+            received, sent, received_bytes, sent_bytes = _REPLY.unpack_from(self._socket.request(self._request)[0])
         except (OSError, KernelRefused, struct.error):
-            pass
-        self.close()  # a recreated interface has another index
-        return None
+            self.close()  # a recreated interface has another index
+            return None
+        return Traffic(received_bytes, received, sent_bytes, sent)
 
     def close(self) -> None:
         """Close the socket; the next read opens another."""
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        self._socket.close()
+        self._request = b""

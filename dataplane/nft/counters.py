@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from dataplane.errors import KernelError, KernelRefused
 from dataplane.host.programs import run
-from dataplane.rtnetlink.query import DUMP, Queries
-from dataplane.rtnetlink.wire import attributes
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from dataplane.rtnetlink.wire import DUMP, attributes
 
 TABLE = "bgplb_traffic"
 REMOVAL = f"add table inet {TABLE}\ndelete table inet {TABLE}\n"
@@ -30,7 +30,7 @@ IN_SEEN, IN_PASSED, OUT_SEEN, OUT_PASSED = "in_seen", "in_passed", "out_seen", "
 PREFIXES_PER_CHANGE = 100
 """The kernel announces every element. A larger transaction would overrun the agent's own subscription to nftables."""
 
-_NETLINK_NETFILTER, _GETRULE, _GETSETELEM, _INET = 12, 10 << 8 | 7, 10 << 8 | 13, b"\x01\0\0\0"
+_GETRULE, _GETSETELEM, _INET = 10 << 8 | 7, 10 << 8 | 13, b"\x01\0\0\0"
 _IN_TABLE, _IN_SET, _ELEMENTS = 1, 2, 3
 _KEY, _VALUE, _EXPRESSION, _DATA = 1, 1, 7, 2
 _KEY_AT = 12
@@ -160,19 +160,17 @@ class PrefixCounters:
 
     def _dump(self, group: Group) -> dict[str, list[bytes]]:
         table = {_IN_TABLE: f"{TABLE}\0".encode()}
-        with closing(Queries(_NETLINK_NETFILTER, self._namespace)) as queries:
+        with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:
             try:
                 found = {
-                    point: queries.ask(
-                        _GETSETELEM, _INET, {**table, _IN_SET: f"{group.set_name(point)}\0".encode()}, DUMP
-                    )
+                    point: sock.ask(_GETSETELEM, _INET, {**table, _IN_SET: f"{group.set_name(point)}\0".encode()}, DUMP)
                     for point in self.points
                 }
             except KernelRefused as error:
                 if error.errno != errno.ENOENT:
                     raise
                 raise Damaged(f"table inet {TABLE} or one of its sets is missing") from None
-            if len(queries.ask(_GETRULE, _INET, table, DUMP)) != len(_rules(self._counts, self._groups)):
+            if len(sock.ask(_GETRULE, _INET, table, DUMP)) != len(_rules(self._counts, self._groups)):
                 raise Damaged(f"the rules of table inet {TABLE} were changed")
         return found
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from dataplane.host.namespace import entered
 from dataplane.host.programs import run
-from dataplane.rtnetlink.query import DUMP, Queries
-from dataplane.rtnetlink.wire import attributes
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from dataplane.rtnetlink.wire import DUMP, attributes
 
 TABLE = "bgplb_path"
 REMOVAL = f"add table inet {TABLE}\ndelete table inet {TABLE}\n"
@@ -21,7 +21,7 @@ COUNTERS = ("requests_in", "known_in", "requests_out", "replies_in", "replies_ou
 """Each exists per IP version, as `replies_in6`. `known_in`: requests for a service that replied in the last hour."""
 
 _SYN, _SYN_ACK = (f"tcp flags & (fin|syn|rst|ack) == {flags}" for flags in ("syn", "syn|ack"))
-_NETLINK_NETFILTER, _GETGEN, _GETOBJ, _INET = 12, 10 << 8 | 16, 10 << 8 | 19, b"\x01\0\0\0"
+_GETGEN, _GETOBJ, _INET = 10 << 8 | 16, 10 << 8 | 19, b"\x01\0\0\0"
 _GEN_ID, _OBJ_TABLE, _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 1, 1, 2, 4, 2
 
 
@@ -102,7 +102,7 @@ class Handshakes:
     """
 
     def __init__(self, namespace: str | None = None) -> None:
-        self._namespace, self._queries = namespace, Queries(_NETLINK_NETFILTER, namespace)
+        self._namespace, self._socket = namespace, NetlinkSocket(NETLINK_NETFILTER, namespace)
 
     async def apply(self, table: str) -> None:
         """Run the nft script `table`, which replaces the handshake counter table or, if it is `REMOVAL`, deletes it."""
@@ -127,12 +127,12 @@ class Handshakes:
 
     def generation(self) -> bytes:
         """Return the nftables generation ID, which changes with every transaction."""
-        return dict(attributes(self._queries.ask(_GETGEN, bytes(4), {})[0], 4))[_GEN_ID]
+        return dict(attributes(self._socket.ask(_GETGEN, bytes(4), {})[0], 4))[_GEN_ID]
 
     def counters(self) -> dict[str, int]:
         """Return the SYN and SYN-ACK packet counts by nft counter name; empty if the counter table is not installed."""
         found = {}
-        for body in self._queries.ask(_GETOBJ, _INET, {_OBJ_TABLE: f"{TABLE}\0".encode()}, DUMP):
+        for body in self._socket.ask(_GETOBJ, _INET, {_OBJ_TABLE: f"{TABLE}\0".encode()}, DUMP):
             fields = dict(attributes(body, 4))
             packets = dict(attributes(fields[_OBJ_DATA], 0))[_COUNTER_PACKETS]
             found[fields[_OBJ_NAME].rstrip(b"\0").decode()] = struct.unpack(">Q", packets)[0]
@@ -147,4 +147,4 @@ class Handshakes:
 
     def close(self) -> None:
         """Close the netlink socket, leaving the nft counter table installed."""
-        self._queries.close()
+        self._socket.close()

@@ -15,7 +15,8 @@ from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
 from dataplane.model import KernelState
 from dataplane.probe.service import attempt
-from dataplane.rtnetlink.query import DUMP, Queries
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from dataplane.rtnetlink.wire import DUMP
 from fsm.records import HealthCheck
 from fsm.types import Feature
 
@@ -32,7 +33,7 @@ LIVENESS = HealthCheck("127.0.0.1", 10256, "/livez")
 _LIVENESS_TIMEOUT_S = 2.0
 
 _FAMILIES = {Feature.IPV4: socket.AF_INET, Feature.IPV6: socket.AF_INET6}
-_NETLINK_NETFILTER, _GETCHAIN, _CHAIN_TABLE, _CHAIN_NAME = 12, 10 << 8 | 4, 1, 3
+_GETCHAIN, _CHAIN_TABLE, _CHAIN_NAME = 10 << 8 | 4, 1, 3
 _GETRULE, _RULE_TABLE, _RULE_CHAIN = 10 << 8 | 7, 1, 2
 _LEGACY = {
     socket.AF_INET: (socket.IPPROTO_IP, "ip_tables_names"),
@@ -54,19 +55,19 @@ class KubeProxy:
     def synced(self, actual: KernelState) -> frozenset[str]:
         """Return the address families whose Services are programmed. Blocks; raises KernelRefused."""
         ipvs = any(address.device == IPVS_DEVICE for address in actual.addresses)
-        with closing(Queries(_NETLINK_NETFILTER, self._namespace)) as queries:
-            return frozenset(name for name, family in _FAMILIES.items() if self._has_rules(queries, family, ipvs))
+        with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as netlink:
+            return frozenset(name for name, family in _FAMILIES.items() if self._has_rules(netlink, family, ipvs))
 
     async def keeps_up(self) -> bool | None:
         """Return whether kube-proxy says that it applies changes, or None if it does not answer."""
         error = await attempt(LIVENESS, self._namespace, _LIVENESS_TIMEOUT_S)
         return False if error.endswith("HTTP status 503") else None if error else True
 
-    def _has_rules(self, queries: Queries, family: socket.AddressFamily, ipvs: bool) -> bool:
-        if any(_has_chain(queries, family, *chain) for chain in _CHAINS):
+    def _has_rules(self, netlink: NetlinkSocket, family: socket.AddressFamily, ipvs: bool) -> bool:
+        if any(_has_chain(netlink, family, *chain) for chain in _CHAINS):
             return True
         masquerading = {_RULE_TABLE: b"nat\0", _RULE_CHAIN: _IPVS_CHAIN}
-        if ipvs and queries.ask(_GETRULE, bytes((family, 0, 0, 0)), masquerading, DUMP):
+        if ipvs and netlink.ask(_GETRULE, bytes((family, 0, 0, 0)), masquerading, DUMP):
             return True
         try:
             return self._in_legacy_table(family, _IPVS_COMMENT if ipvs else _IPTABLES_CHAIN)
@@ -92,9 +93,9 @@ class KubeProxy:
         return True
 
 
-def _has_chain(queries: Queries, family: int, table: bytes, chain: bytes) -> bool:
+def _has_chain(netlink: NetlinkSocket, family: int, table: bytes, chain: bytes) -> bool:
     try:
-        queries.ask(_GETCHAIN, bytes((family, 0, 0, 0)), {_CHAIN_TABLE: table, _CHAIN_NAME: chain})
+        netlink.ask(_GETCHAIN, bytes((family, 0, 0, 0)), {_CHAIN_TABLE: table, _CHAIN_NAME: chain})
     except KernelRefused as error:
         if error.errno != errno.ENOENT:
             raise

@@ -13,31 +13,15 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable
-from contextlib import ExitStack
 from dataclasses import dataclass
 
 from dataplane.errors import KernelRefused, KernelTimeout
-from dataplane.host.namespace import entered
-from dataplane.host.readable import Readable
-from dataplane.host.sockets import set_receive_buffer
-from dataplane.rtnetlink.wire import (
-    GROUPS,
-    RTM_GETLINK,
-    RTM_GETROUTE,
-    AddressRemoved,
-    DumpDone,
-    LinkMessage,
-    Message,
-    RouteMessage,
-    dump_request,
-    parse,
-)
+from dataplane.rtnetlink import wire
+from dataplane.rtnetlink.transport import Subscription, open_socket
+from dataplane.rtnetlink.wire import AddressRemoved, DumpDone, LinkMessage, Message, RouteMessage
 
-_SOL_NETLINK = 270
-_NETLINK_ADD_MEMBERSHIP, _NETLINK_GET_STRICT_CHK = 1, 12
 _BATCH = 8
-_DATAGRAM_BYTES = 1 << 17
-_NETLINK_ROUTE = 0
+"""Datagrams per turn of the event loop. A failover must start before a thousand withdrawn routes are all read."""
 REPLACED_WITHIN_S = 0.02
 """An IPv6 route that is added again within this time of its deletion was replaced, in seconds."""
 
@@ -82,15 +66,14 @@ class RouteEvents:
         self._on_resync = on_resync
         self._namespace = namespace
         self._rcvbuf_bytes = rcvbuf_bytes
-        self._socket: socket.socket | None = None
+        self._subscription: Subscription | None = None
         self._routes: dict[str, _NextHop] = {}
         self._names: dict[int, str] = {}
-        self._sequence = 0
         self._pending: list[bytes] = []
         self._deletions: dict[str, asyncio.TimerHandle] = {}
         """Timers of the delayed IPv6 deletions, by prefix."""
         self._dumped: dict[str, _NextHop] | None = None
-        self._dump_again = False
+        self._dump_again = self._interrupted = False
         self._synced = asyncio.Event()
         self._broken = asyncio.Event()
         self._cause: KernelRefused | None = None
@@ -135,37 +118,30 @@ class RouteEvents:
 
     def poll(self) -> None:
         """Process all queued events now, without waiting for the event loop."""
-        while self._socket is not None and self._read_datagram():
+        while self._subscription is not None and self._subscription.read(_BATCH):
             pass
 
     def close(self) -> None:
         """Stop monitoring. No callback runs afterwards."""
-        if self._socket is not None:
+        if self._subscription is not None:
             self._cancel_deletions()
-            self._readable.close()
-            self._socket.close()
-            self._socket = None
+            self._subscription.close()
+            self._subscription = None
 
     def _open(self) -> None:
-        with ExitStack() as on_error:
-            try:
-                with entered(self._namespace):
-                    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_ROUTE)
-                on_error.callback(sock.close)
-                sock.setblocking(False)
-                set_receive_buffer(sock, self._rcvbuf_bytes)
-                sock.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
-                sock.bind((0, 0))  # before the memberships: it would clear them
-                for group in GROUPS:
-                    sock.setsockopt(_SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP, group)
-            except OSError as error:
-                raise KernelRefused(error.errno or 0, "to subscribe to route events") from error
-            self._readable = Readable(sock.fileno(), self._on_readable)
-            on_error.pop_all()
-        self._socket = sock
+        try:
+            sock = open_socket(
+                socket.NETLINK_ROUTE, self._namespace, strict=True, buffer_bytes=self._rcvbuf_bytes, groups=wire.GROUPS
+            )
+        except OSError as error:
+            raise KernelRefused(error.errno or 0, "to subscribe to route events") from error
+        self._subscription = Subscription(sock, self._on_data, self._on_error, _BATCH)
         self._begin_dump()
 
-    def _reopen(self) -> None:
+    def _on_error(self, code: int) -> None:
+        if code != errno.ENOBUFS:
+            self._fail(KernelRefused(code, "to read route events"))
+            return
         self.overruns += 1
         self.close()
         self._dumped = None
@@ -184,42 +160,20 @@ class RouteEvents:
         """Start netlink dumps of links, IPv4 routes and IPv6 routes, in turn: a socket serves one dump at a time."""
         self._synced.clear()
         self._dumped = {}
-        self._dump_again = False
-        self._pending = []
-        for what, family in ((RTM_GETROUTE, socket.AF_INET6), (RTM_GETROUTE, socket.AF_INET), (RTM_GETLINK, 0)):
-            self._sequence += 1
-            self._pending.append(dump_request(what, family, self._sequence, self._table))
+        self._dump_again = self._interrupted = False
+        dumps = (wire.RTM_GETROUTE, socket.AF_INET6), (wire.RTM_GETROUTE, socket.AF_INET), (wire.RTM_GETLINK, 0)
+        self._pending = [wire.dump_request(kind, family, 1, self._table) for kind, family in dumps]
         self._next_dump()
 
     def _next_dump(self) -> None:
-        assert self._socket is not None
-        self._socket.send(self._pending.pop())
+        assert self._subscription is not None
+        self._subscription.socket.send(self._pending.pop())
 
-    def _on_readable(self) -> None:
-        """Read a few datagrams, then yield to the event loop, which calls again if more are queued.
-
-        A failed session may withdraw a thousand routes, and the failover must start before they are all read.
-        """
-        for _ in range(_BATCH):
-            if self._socket is None or not self._read_datagram():
-                return
-
-    def _read_datagram(self) -> bool:
-        """Read one netlink datagram and handle its route, link and address events. Returns whether more may follow."""
-        assert self._socket is not None
-        try:
-            data = self._socket.recv(_DATAGRAM_BYTES)
-        except BlockingIOError:
-            return False
-        except OSError as error:
-            if error.errno == errno.ENOBUFS:
-                self._reopen()
-            else:
-                self._fail(KernelRefused(error.errno or 0, "to read route events"))
-            return False
-        for message in parse(data):
+    def _on_data(self, data: bytes) -> None:
+        if self._dumped is not None and any(flags & wire.DUMP_INTERRUPTED for _, flags, _, _ in wire.frames(data)):
+            self._interrupted = True
+        for message in wire.parse(data):
             self._handle(message)
-        return True
 
     def _handle(self, message: Message) -> None:
         match message:
@@ -280,7 +234,7 @@ class RouteEvents:
     def _handle_done(self, message: DumpDone) -> None:
         if self._dumped is None:
             return
-        if message.error not in (0, errno.ENOENT):  # ENOENT: the table has never had a route
+        if self._interrupted or message.error not in (0, errno.ENOENT):  # ENOENT: the table has never had a route
             self._begin_dump()
             return
         if self._pending:

@@ -8,9 +8,8 @@ from dataclasses import dataclass
 
 from dataplane.errors import KernelRefused
 from dataplane.rtnetlink.proxies import read_proxies
-from dataplane.rtnetlink.query import ACK, CREATE, Queries
 from dataplane.rtnetlink.reader import RtnetlinkReader
-from dataplane.rtnetlink.wire import IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, RTMSG, attributes
+from dataplane.rtnetlink.wire import ACK, CREATE, IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, RTMSG, attributes
 
 _NUMBER, _NDMSG = struct.Struct("=I"), struct.Struct("=BxxxiHBB")
 _RTA_DST, _RTA_SRC, _RTA_IIF, _RTA_OIF, _RTA_GATEWAY, _RTA_TABLE, _RTA_MARK = 1, 2, 3, 4, 5, 15, 16
@@ -36,7 +35,6 @@ class RouteLookup(RtnetlinkReader):
 
     def __init__(self, namespace: str | None = None) -> None:
         super().__init__(namespace)
-        self._queries = Queries(socket.NETLINK_ROUTE, namespace)
         self._failed: set[tuple[int, str]] = set()
 
     def route(self, source: str, destination: str, iif: int, mark: int = 0) -> Hop | None:
@@ -49,7 +47,7 @@ class RouteLookup(RtnetlinkReader):
         fields |= {_RTA_IIF: _NUMBER.pack(iif), _RTA_MARK: _NUMBER.pack(mark)}
         bits, flags = (32, _RTM_F_LOOKUP_TABLE) if family == socket.AF_INET else (128, 0)
         try:
-            (body,) = self._queries.ask(RTM_GETROUTE, RTMSG.pack(family, bits, bits, 0, 0, 0, 0, 0, flags), fields)
+            (body,) = self._socket.ask(RTM_GETROUTE, RTMSG.pack(family, bits, bits, 0, 0, 0, 0, 0, flags), fields)
         except KernelRefused as error:
             if error.errno in _NO_ROUTE:
                 return None
@@ -61,7 +59,7 @@ class RouteLookup(RtnetlinkReader):
 
     def has_carrier(self, index: int) -> bool:
         """Return whether the interface with this index has carrier. Its routes stay installed even when it has none."""
-        (body,) = self._queries.ask(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {})
+        (body,) = self._socket.ask(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {})
         return bool(IFINFOMSG.unpack_from(body)[3] & _IFF_LOWER_UP)
 
     def answers(self, hop: Hop) -> bool:
@@ -73,14 +71,14 @@ class RouteLookup(RtnetlinkReader):
         family, key, state = _family(hop.via), (hop.index, hop.via), 0
         fields = {_NDA_DST: socket.inet_pton(family, hop.via)}
         try:
-            (body,) = self._queries.ask(_RTM_GETNEIGH, _NDMSG.pack(family, hop.index, 0, 0, 0), fields)
+            (body,) = self._socket.ask(_RTM_GETNEIGH, _NDMSG.pack(family, hop.index, 0, 0, 0), fields)
             state = _NDMSG.unpack_from(body)[2]
         except KernelRefused as error:
             if error.errno != errno.ENOENT:
                 raise
         if state in (0, _NUD_STALE, _NUD_FAILED):
             with suppress(KernelRefused):
-                self._queries.ask(_RTM_NEWNEIGH, _NDMSG.pack(family, hop.index, 0, _NTF_USE, 0), fields, ACK | CREATE)
+                self._socket.ask(_RTM_NEWNEIGH, _NDMSG.pack(family, hop.index, 0, _NTF_USE, 0), fields, ACK | CREATE)
         # Under traffic a failed entry is incomplete again at once. A live router answers between two calls.
         unresolved, before = state in (_NUD_INCOMPLETE, _NUD_FAILED), key in self._failed
         (self._failed.add if unresolved else self._failed.discard)(key)
@@ -88,12 +86,7 @@ class RouteLookup(RtnetlinkReader):
 
     def proxies(self, index: int) -> list[str]:
         """Return the addresses that have a proxy ARP or NDP entry on the interface with this index."""
-        return [address for device, address in read_proxies(self._queries) if device in (0, index)]
-
-    def close(self) -> None:
-        """Close the sockets."""
-        super().close()
-        self._queries.close()
+        return [address for device, address in read_proxies(self._socket) if device in (0, index)]
 
 
 def _family(address: str) -> int:

@@ -1,7 +1,7 @@
 """Manages links, addresses, routes and rules over persistent rtnetlink sockets.
 
-It uses pyroute2's asyncio classes, but enters other namespaces itself. For speed,
-:mod:`dataplane.rtnetlink.route_writer` writes routes and :mod:`dataplane.rtnetlink.reader` does all reading.
+pyroute2 changes links and addresses, on a thread of its own. For speed, :mod:`dataplane.rtnetlink.route_writer` writes
+routes and rules and :mod:`dataplane.rtnetlink.reader` does all reading, both over :mod:`dataplane.rtnetlink.transport`.
 """
 
 import asyncio

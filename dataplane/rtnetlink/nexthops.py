@@ -8,8 +8,18 @@ from itertools import count
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
 from dataplane.model import ROUTE_PROTOCOL, Family, Nexthop
-from dataplane.rtnetlink.query import ACK, CREATE, DUMP, EXCLUSIVE, REPLACE, Queries
-from dataplane.rtnetlink.wire import RTM_DELNEXTHOP, RTM_GETNEXTHOP, RTM_NEWNEXTHOP, attributes
+from dataplane.rtnetlink.transport import NetlinkSocket
+from dataplane.rtnetlink.wire import (
+    ACK,
+    CREATE,
+    DUMP,
+    EXCLUSIVE,
+    REPLACE,
+    RTM_DELNEXTHOP,
+    RTM_GETNEXTHOP,
+    RTM_NEWNEXTHOP,
+    attributes,
+)
 
 FIRST_ID = 77_000_001
 """Far above the ids that the kernel and routing daemons assign, counting from 1.
@@ -29,7 +39,7 @@ class Nexthops:
 
     def __init__(self, namespace: str | None = None) -> None:
         self._namespace = namespace
-        self._queries = Queries(socket.NETLINK_ROUTE, namespace)
+        self._socket = NetlinkSocket(socket.NETLINK_ROUTE, namespace)
 
     def read(self) -> list[Nexthop]:
         """Return bgplb's nexthop objects."""
@@ -54,11 +64,11 @@ class Nexthops:
 
     def delete(self, nexthop: Nexthop) -> None:
         """Delete a nexthop object, and with it any route that still uses it."""
-        self._queries.ask(RTM_DELNEXTHOP, _ANY, {_NHA_ID: _NUMBER.pack(nexthop.id)}, ACK)
+        self._socket.ask(RTM_DELNEXTHOP, _ANY, {_NHA_ID: _NUMBER.pack(nexthop.id)}, ACK)
 
     def close(self) -> None:
         """Close the socket; it opens again when needed."""
-        self._queries.close()
+        self._socket.close()
 
     def _write(self, nexthop: Nexthop, flags: int) -> None:
         try:
@@ -68,11 +78,11 @@ class Nexthops:
             raise KernelRefused(error.errno or 0, f"set {nexthop}", "no such interface") from error
         header = _NHMSG.pack(socket.AF_INET if nexthop.family == "ipv4" else socket.AF_INET6, 0, ROUTE_PROTOCOL, 0, 0)
         fields = {_NHA_ID: _NUMBER.pack(nexthop.id), _NHA_OIF: _NUMBER.pack(index)}
-        self._queries.ask(RTM_NEWNEXTHOP, header, fields, ACK | flags)
+        self._socket.ask(RTM_NEWNEXTHOP, header, fields, ACK | flags)
 
     def _dump(self) -> list[tuple[int, int, dict[int, int]]]:
         """Return the family, protocol, and id and interface attributes of every nexthop object."""
         return [
             (body[0], body[2], {k: _NUMBER.unpack(v)[0] for k, v in attributes(body, 8) if k in (_NHA_ID, _NHA_OIF)})
-            for body in self._queries.ask(RTM_GETNEXTHOP, _ANY, {}, DUMP)
+            for body in self._socket.ask(RTM_GETNEXTHOP, _ANY, {}, DUMP)
         ]

@@ -7,8 +7,8 @@ from contextlib import closing
 from ipaddress import ip_address
 
 from dataplane.model import ROUTE_PROTOCOL
-from dataplane.rtnetlink.query import ACK, CREATE, DUMP, Queries
-from dataplane.rtnetlink.wire import attributes
+from dataplane.rtnetlink.transport import NetlinkSocket
+from dataplane.rtnetlink.wire import ACK, CREATE, DUMP, attributes
 
 Proxy = tuple[int, str]
 """(interface index, address). Index 0 stands for every interface."""
@@ -19,7 +19,7 @@ _NDA_DST, _NDA_PROTOCOL, _NTF_PROXY, _NUD_PERMANENT = 1, 12, 0x8, 0x80
 _OURS = bytes([ROUTE_PROTOCOL])
 
 
-def read_proxies(queries: Queries) -> dict[Proxy, bool]:
+def read_proxies(queries: NetlinkSocket) -> dict[Proxy, bool]:
     """Map each proxy ARP and NDP entry to whether bgplb created it. Raises KernelRefused."""
     found = {}
     for body in queries.ask(_RTM_GETNEIGH, _NDMSG.pack(0, 0, 0, _NTF_PROXY, 0), {}, DUMP):
@@ -33,7 +33,7 @@ def ensure_proxies(wanted: Set[Proxy]) -> set[Proxy]:
 
     Returns the entries of other programs, which are left unchanged.
     """
-    with closing(Queries(socket.NETLINK_ROUTE)) as queries:
+    with closing(NetlinkSocket(socket.NETLINK_ROUTE)) as queries:
         present = read_proxies(queries)
         foreign = {entry for entry, ours in present.items() if not ours}
         for index, address in (present.keys() ^ wanted) - foreign:

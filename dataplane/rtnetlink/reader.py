@@ -4,43 +4,31 @@ The kernel serves dumps synchronously, so nothing blocks. With a thousand pools,
 route, a millisecond per link) would dominate the cost of a read.
 """
 
-import errno
 import socket
 import struct
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.host.namespace import entered
 from dataplane.model import Address, Link, Route, RouteKind, Rule
 from dataplane.rtnetlink import srv6
 from dataplane.rtnetlink.nexthops import Nexthops
+from dataplane.rtnetlink.transport import NetlinkSocket, kernel_error
 from dataplane.rtnetlink.wire import (
     IFADDRMSG,
     IFINFOMSG,
-    NLMSG_DONE,
-    NLMSG_ERROR,
     RTM_GETADDR,
     RTM_GETLINK,
     RTM_GETROUTE,
     RTM_GETRULE,
-    RTM_NEWADDR,
-    RTM_NEWLINK,
-    RTM_NEWROUTE,
-    RTM_NEWRULE,
     RTMSG,
     attributes,
     dump_request,
-    frames,
 )
 
-_SOL_NETLINK, _NETLINK_GET_STRICT_CHK = 270, 12
-_DATAGRAM_BYTES = 1 << 17
-_NLM_F_DUMP_INTR = 0x10
-_ATTEMPTS = 5
 _KINDS: dict[int, RouteKind] = {1: "unicast", 6: "blackhole", 7: "unreachable"}
 _NUMBER, _ATTRIBUTE = struct.Struct("=I"), struct.Struct("=HH")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_PREFSRC, _RTA_METRICS, _RTA_TABLE = 1, 4, 5, 6, 7, 8, 15
@@ -63,8 +51,7 @@ class RtnetlinkReader:
 
     def __init__(self, namespace: str | None = None) -> None:
         self._namespace = namespace
-        self._socket: socket.socket | None = None
-        self._sequence = 0
+        self._socket = NetlinkSocket(socket.NETLINK_ROUTE, namespace, strict=True)
         self._nexthops = Nexthops(namespace)
         self._routes: dict[tuple[int, int], tuple[list[bytes], dict[int, str | None], frozenset[Route]]] = {}
         self._rules: tuple[list[bytes], frozenset[Rule]] = ([], frozenset())
@@ -76,15 +63,9 @@ class RtnetlinkReader:
         Kinds that we never make (multicast, multipath and others) are left out. Raises KernelRefused with the kernel's
         errno; KernelTimeout when the table changes faster than it can be read.
         """
-        op = f"read routes of table {table}"
+        messages = self._dump(f"read routes of table {table}", RTM_GETROUTE, _UNSPECIFIED, table, protocol)
         names: dict[int, str | None] = {}
         with entered(self._namespace):
-            with self._translating_errors(op):
-                messages = [
-                    body
-                    for family in (socket.AF_INET, socket.AF_INET6)
-                    for body in self._dump(RTM_GETROUTE, family, table, protocol)
-                ]
             before, cached_names, routes = self._routes.get((table, protocol), ([], {}, frozenset()))
             if messages != before or any(self._device(index) != name for index, name in cached_names.items()):
                 found = [self._named(body, names) for body in messages]
@@ -111,8 +92,7 @@ class RtnetlinkReader:
 
         Raises as `read` does.
         """
-        with self._translating_errors("read rules"), entered(self._namespace):
-            messages = [body for family in _UNSPECIFIED for body in self._dump(RTM_GETRULE, family, 0, 0)]
+        messages = self._dump("read rules", RTM_GETRULE, _UNSPECIFIED)
         if messages != self._rules[0]:
             self._rules = messages, frozenset(_rule(body) for body in messages)
         return self._rules[1]
@@ -122,8 +102,7 @@ class RtnetlinkReader:
 
         Raises as `read` does.
         """
-        with self._translating_errors("read links"), entered(self._namespace):
-            found = [_link(body) for body in self._dump(RTM_GETLINK, socket.AF_UNSPEC, 0, 0)]
+        found = [_link(body) for body in self._dump("read links", RTM_GETLINK, [socket.AF_UNSPEC])]
         names = {index: link.name for index, link, _ in found}
         return {index: replace(link, master=names.get(master, "")) if master else link for index, link, master in found}
 
@@ -133,65 +112,23 @@ class RtnetlinkReader:
         `links` maps interface indexes to links, and supplies the interface names.
         Raises as `read` does.
         """
-        with self._translating_errors("read addresses"), entered(self._namespace):
-            messages = [body for family in _UNSPECIFIED for body in self._dump(RTM_GETADDR, family, 0, 0)]
-        found = (_address(body) for body in messages)
+        found = map(_address, self._dump("read addresses", RTM_GETADDR, _UNSPECIFIED))
         return {Address(links[index].name if index in links else f"#{index}", cidr) for index, cidr in found}
-
-    @contextmanager
-    def _translating_errors(self, op: str) -> Iterator[None]:
-        """Translate socket errors into KernelError, and close the socket to discard stale replies."""
-        try:
-            yield
-        except BlockingIOError as error:
-            self.close()
-            raise KernelTimeout(op, 0) from error
-        except OSError as error:
-            self.close()
-            raise KernelRefused(error.errno or 0, op) from error
 
     def close(self) -> None:
         """Close the sockets; they open again when needed."""
         self._nexthops.close()
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        self._socket.close()
 
-    def _dump(self, what: int, family: int, table: int, protocol: int) -> list[bytes]:
-        """Dump one family's messages, retrying if a concurrent change interrupted the dump."""
-        for _ in range(_ATTEMPTS):
-            found = self._dump_once(what, family, table, protocol)
-            if found is not None:
-                return found
-        raise BlockingIOError
-
-    def _dump_once(self, what: int, family: int, table: int, protocol: int) -> list[bytes] | None:
-        sock = self._open()
-        self._sequence += 1
-        sock.send(dump_request(what, family, self._sequence, table, protocol))
+    def _dump(self, op: str, kind: int, families: Iterable[int], table: int = 0, protocol: int = 0) -> list[bytes]:
         found: list[bytes] = []
-        consistent = True
-        while True:
-            data = sock.recv(_DATAGRAM_BYTES)
-            for kind, flags, sequence, body in frames(data):
-                if sequence != self._sequence:
-                    continue
-                consistent = consistent and not flags & _NLM_F_DUMP_INTR
-                if kind in (RTM_NEWLINK, RTM_NEWADDR, RTM_NEWROUTE, RTM_NEWRULE):
-                    found.append(body)
-                elif kind in (NLMSG_DONE, NLMSG_ERROR):
-                    code = -struct.unpack_from("=i", body)[0] if len(body) >= 4 else 0
-                    if code not in (0, errno.ENOENT):  # ENOENT: the table has never had a route
-                        raise OSError(code, "dump refused")
-                    return found if consistent else None
-
-    def _open(self) -> socket.socket:
-        if self._socket is None:
-            flags = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-            self._socket = socket.socket(socket.AF_NETLINK, flags, socket.NETLINK_ROUTE)
-            self._socket.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
-            self._socket.bind((0, 0))
-        return self._socket
+        try:
+            for family in families:
+                with suppress(FileNotFoundError):  # ENOENT: the table has never had a route
+                    found += self._socket.request(dump_request(kind, family, 0, table, protocol))
+        except OSError as error:
+            raise kernel_error(error, op) from error
+        return found
 
 
 def _split(body: bytes) -> tuple[tuple[int, bytes], bytes]:

@@ -8,16 +8,16 @@ import errno
 import socket
 import struct
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from dataplane.errors import KernelRefused
 from dataplane.host import socket_filter
 from dataplane.host.namespace import entered
-from dataplane.host.readable import Readable
 from dataplane.model import ALIAS_PREFIX, ROUTE_PROTOCOL, TABLE_MAIN
 from dataplane.nft.rules import TABLE
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, Subscription, open_socket
 from dataplane.rtnetlink.wire import (
     IFADDRMSG,
     IFINFOMSG,
@@ -32,8 +32,6 @@ from dataplane.rtnetlink.wire import (
     frames,
 )
 
-_SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP = 270, 1
-_DATAGRAM_BYTES = 1 << 17
 _BATCH = 256
 
 _ROUTE_GROUPS = (1, 5, 7, 8, 9, 11, 19, 24, 25, 32)
@@ -63,7 +61,7 @@ _FILTER = (
     (socket_filter.RETURN, 0, 0, socket_filter.ALL),
 )
 
-_NETLINK_NETFILTER, _NFT_GROUP = 12, 7
+_NFT_GROUP = 7
 """NFNLGRP_NFTABLES (linux/netfilter/nfnetlink.h)."""
 _NFT_NEWTABLE, _NFT_NEWGEN = 10 << 8 | 0, 10 << 8 | 15
 _NFTA_GEN_PROC_PID, _NFTA_GEN_PROC_NAME = 2, 3
@@ -90,7 +88,7 @@ class Removals:
         """
         self._prefix, self._namespace = interface_prefix, namespace
         self._on_removal: Callable[[Removal], None] = lambda removal: None
-        self._open: list[tuple[socket.socket, Readable]] = []
+        self._subscriptions: list[Subscription] = []
         self._nft_changes: set[int] = set()
         """The message types seen for our table in the current nftables transaction."""
 
@@ -101,45 +99,26 @@ class Removals:
         """
         self._on_removal = on_removal
         self._listen(socket.NETLINK_ROUTE, _ROUTE_GROUPS, self._handle_route)
-        self._listen(_NETLINK_NETFILTER, (_NFT_GROUP,), self._handle_nft)
+        self._listen(NETLINK_NETFILTER, (_NFT_GROUP,), self._handle_nft)
 
     def close(self) -> None:
         """Close the netlink sockets, which ends the subscription to removal events."""
-        while self._open:
-            sock, readable = self._open.pop()
-            readable.close()
-            sock.close()
+        while self._subscriptions:
+            self._subscriptions.pop().close()
 
     def _listen(self, protocol: int, groups: tuple[int, ...], handle: Callable[[bytes], None]) -> None:
-        with ExitStack() as on_error:
-            try:
-                with entered(self._namespace):
-                    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
-                on_error.callback(sock.close)
-                sock.setblocking(False)
-                if protocol == socket.NETLINK_ROUTE:
-                    socket_filter.attach(sock, _FILTER)
-                sock.bind((0, 0))  # before the memberships: it would clear them
-                for group in groups:
-                    sock.setsockopt(_SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP, group)
-            except OSError as error:
-                raise KernelRefused(error.errno or 0, "to subscribe to removals") from error
-            readable = Readable(sock.fileno(), lambda: self._read(sock, handle))
-            on_error.pop_all()
-        self._open.append((sock, readable))
+        packet_filter = _FILTER if protocol == socket.NETLINK_ROUTE else ()
+        try:
+            sock = open_socket(protocol, self._namespace, groups=groups, packet_filter=packet_filter)
+        except OSError as error:
+            raise KernelRefused(error.errno or 0, "to subscribe to removals") from error
+        self._subscriptions.append(Subscription(sock, handle, self._on_error, _BATCH))
 
-    def _read(self, sock: socket.socket, handle: Callable[[bytes], None]) -> None:
-        for _ in range(_BATCH):
-            try:
-                handle(sock.recv(_DATAGRAM_BYTES))
-            except BlockingIOError:
-                return
-            except OSError as error:
-                # An overrun (ENOBUFS) may have hidden any removal. Other errors end the subscription.
-                self._on_removal(Removal("an object"))
-                if error.errno != errno.ENOBUFS:
-                    self.close()
-                return
+    def _on_error(self, code: int) -> None:
+        """An overrun (ENOBUFS) may have hidden any removal. Other errors end the subscription."""
+        self._on_removal(Removal("an object"))
+        if code != errno.ENOBUFS:
+            self.close()
 
     def _handle_route(self, data: bytes) -> None:
         for kind, _flags, _sequence, body in frames(data):

@@ -7,36 +7,26 @@ library: 0.3 ms, or several ms on a loaded host.
 import errno
 import socket
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Literal
 
-from dataplane.errors import KernelRefused, KernelTimeout
+from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
 from dataplane.model import Route, Rule
-from dataplane.rtnetlink import srv6
-from dataplane.rtnetlink.wire import (
-    FIRST_SEQUENCE,
-    NLMSG_ERROR,
-    RTM_DELROUTE,
-    RTM_DELRULE,
-    RTM_NEWROUTE,
-    RTM_NEWRULE,
-    attribute,
-    frames,
-)
+from dataplane.rtnetlink import srv6, wire
+from dataplane.rtnetlink.transport import NetlinkSocket, kernel_error
+from dataplane.rtnetlink.wire import RTMSG, attribute
 
 Verb = Literal["add", "replace", "del"]
 Change = tuple[Verb, Route | Rule]
 
-_REQUEST_ACK = 0x1 | 0x4
-_CREATE, _REPLACE, _EXCL = 0x400, 0x100, 0x200
 _VERBS: dict[Verb, tuple[int, int]] = {
-    "add": (RTM_NEWROUTE, _REQUEST_ACK | _CREATE | _EXCL),
-    "replace": (RTM_NEWROUTE, _REQUEST_ACK | _CREATE | _REPLACE),
-    "del": (RTM_DELROUTE, _REQUEST_ACK),
+    "add": (wire.RTM_NEWROUTE, wire.ACK | wire.CREATE | wire.EXCLUSIVE),
+    "replace": (wire.RTM_NEWROUTE, wire.ACK | wire.CREATE | wire.REPLACE),
+    "del": (wire.RTM_DELROUTE, wire.ACK),
 }
 _TYPES = {"unicast": 1, "blackhole": 6, "unreachable": 7}
 _SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_NOWHERE = 0, 253, 255
@@ -46,10 +36,7 @@ _FRA_DST, _FRA_SRC, _FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK = 1, 2, 3, 6, 10
 _FRA_SUPPRESS_PREFIXLEN, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 14, 15, 16, 21
 _FR_ACT_TO_TBL, _FR_ACT_GOTO, _FR_ACT_NOP, _FRA_GOTO = 1, 2, 3, 4
 _FR_ACT_BLACKHOLE, _FRA_IP_PROTO, _FRA_SPORT_RANGE, _FRA_DPORT_RANGE = 6, 22, 23, 24
-_HEADER = struct.Struct("=IHHII")
-_RTMSG = struct.Struct("=BBBBBBBBI")
 _RTA_NH_ID = 30
-_REPLY_BYTES = 1 << 16
 _BATCH = 100
 """Messages per send. Each acknowledgement uses up to 1 kB, including overhead, of a 208 kB receive buffer."""
 _ABSENT = frozenset({errno.ENOENT, errno.ESRCH, errno.ENODEV})
@@ -64,12 +51,12 @@ def encode(verb: Verb, route: Route, index: int, sequence: int) -> bytes:
         scope = _SCOPE_NOWHERE  # any
     elif family == socket.AF_INET and route.kind == "unicast" and route.via is None:
         scope = _SCOPE_LINK  # without it the kernel wants a next hop
-    body = _RTMSG.pack(family, length, 0, 0, 0, route.protocol, scope, _TYPES[route.kind], 0)
+    body = RTMSG.pack(family, length, 0, 0, 0, route.protocol, scope, _TYPES[route.kind], 0)
     body += attribute(_RTA_DST, address)
     if route.nexthop:  # the kernel refuses an interface beside it, even in a deletion
         body, index = body + _number(_RTA_NH_ID, route.nexthop), 0
     body += _route_attributes(route.table, index, route.via, route.source, route.metric, route.mtu_lock, route.encap)
-    return _HEADER.pack(_HEADER.size + len(body), kind, flags, sequence, 0) + body
+    return wire.message(kind, flags, body, sequence)
 
 
 @lru_cache(maxsize=1024)
@@ -114,7 +101,7 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
             attributes += attribute(kind, address)
     action = _FR_ACT_TO_TBL if rule.table else _FR_ACT_GOTO if rule.goto else _FR_ACT_NOP
     action = _FR_ACT_BLACKHOLE if rule.blackhole else action
-    body = _RTMSG.pack(family, lengths["to"], lengths["source"], 0, 0, 0, 0, action, 0) + attributes
+    body = RTMSG.pack(family, lengths["to"], lengths["source"], 0, 0, 0, 0, action, 0) + attributes
     body += _number(_FRA_GOTO, rule.goto) if rule.goto else b""
     body += _number(_FRA_TABLE, rule.table) + _number(_FRA_PRIORITY, rule.priority)
     body += attribute(_FRA_PROTOCOL, bytes((rule.protocol,)))
@@ -130,8 +117,7 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
         body += attribute(_FRA_DPORT_RANGE, struct.pack("=HH", rule.destination_port, rule.destination_port))
     if rule.shortest:
         body += _number(_FRA_SUPPRESS_PREFIXLEN, rule.shortest - 1)
-    kind, flags = (RTM_NEWRULE, _VERBS["add"][1]) if verb == "add" else (RTM_DELRULE, _VERBS["del"][1])
-    return _HEADER.pack(_HEADER.size + len(body), kind, flags, sequence, 0) + body
+    return wire.message(wire.RTM_NEWRULE if verb == "add" else wire.RTM_DELRULE, _VERBS[verb][1], body, sequence)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,8 +145,7 @@ class RouteWriter:
 
     def __init__(self, namespace: str | None = None) -> None:
         self._namespace = namespace
-        self._socket: socket.socket | None = None
-        self._sequence = FIRST_SEQUENCE
+        self._socket = NetlinkSocket(socket.NETLINK_ROUTE, namespace)
 
     def write(self, verb: Verb, route: Route) -> None:
         """Apply one route change. Deleting an absent route succeeds. Raises as `write_all` does."""
@@ -177,65 +162,41 @@ class RouteWriter:
             part = changes[start : start + _BATCH]
             try:
                 failed += self._exchange(part)
-            except BlockingIOError as error:
-                self.close()
-                raise KernelTimeout(Attempt(*part[0], len(part) - 1), 0) from error
             except OSError as error:
-                self.close()
-                raise KernelRefused(error.errno or 0, Attempt(*part[0], len(part) - 1)) from error
+                raise kernel_error(error, Attempt(*part[0], len(part) - 1)) from error
         if failed:
             code, change = failed[0]
             raise KernelRefused(code, Attempt(*change))
 
     def close(self) -> None:
         """Close the socket; it opens again when needed."""
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        self._socket.close()
 
     def _exchange(self, changes: Sequence[Change]) -> list[tuple[int, Change]]:
         """Send one batch of route and rule changes to the kernel, and return (errno, change) for each failure."""
         failed: list[tuple[int, Change]] = []
-        sent: dict[int, Change] = {}
+        requests: list[tuple[Verb, Route | Rule, int]] = []
         with entered(self._namespace):
-            # Not cached: a recreated interface has a new index.
-            indexes = _indexes(changes)
-            if self._socket is None:
-                flags = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-                self._socket = socket.socket(socket.AF_NETLINK, flags, socket.NETLINK_ROUTE)
-                self._socket.bind((0, 0))
-        requests: list[bytes] = []
+            indexes = _indexes(changes)  # not cached: a recreated interface has a new index
         for verb, what in changes:
             index = indexes.get(what.device, 0) if isinstance(what, Route) and what.kind == "unicast" else 0
-            if index is None:
-                if verb != "del":  # a deleted interface has no routes left to delete
-                    failed.append((errno.ENODEV, (verb, what)))
+            if index is not None:
+                requests.append((verb, what, index))
+            elif verb != "del":  # a deleted interface has no routes left to delete
+                failed.append((errno.ENODEV, (verb, what)))
+        for position, code in enumerate(self._socket.batch(requests, _encode_change)):
+            if code == 0:
                 continue
-            self._sequence += 1
-            sent[self._sequence] = (verb, what)
-            if isinstance(what, Route):
-                requests.append(encode(verb, what, index, self._sequence))
-            else:
-                requests.append(encode_rule(verb, what, self._sequence))
-        if sent:
-            self._socket.send(b"".join(requests))
-            failed += self._read_acks(sent)
+            if not isinstance(code, int):
+                raise BlockingIOError(errno.EAGAIN, "the acknowledgement is missing")
+            if not _harmless(code, *requests[position][:2]):
+                failed.append((code, requests[position][:2]))
         return failed
 
-    def _read_acks(self, sent: Mapping[int, Change]) -> list[tuple[int, Change]]:
-        """Read the kernel's acknowledgements of the requests in `sent`, and return (errno, change) for each failure."""
-        assert self._socket is not None
-        last = max(sent)
-        failed: list[tuple[int, Change]] = []
-        while True:
-            for kind, _flags, sequence, body in frames(self._socket.recv(_REPLY_BYTES)):
-                if kind != NLMSG_ERROR or sequence not in sent:
-                    continue
-                code = -int(struct.unpack_from("=i", body)[0])
-                if code and not _harmless(code, *sent[sequence]):
-                    failed.append((code, sent[sequence]))
-                if sequence == last:
-                    return failed
+
+def _encode_change(request: tuple[Verb, Route | Rule, int], sequence: int) -> bytes:
+    verb, what, index = request
+    return encode(verb, what, index, sequence) if isinstance(what, Route) else encode_rule(verb, what, sequence)
 
 
 def _harmless(code: int, verb: Verb, what: Route | Rule) -> bool:

@@ -1,4 +1,4 @@
-"""Encodes rtnetlink dump requests and decodes the few message types that route monitoring needs. No I/O.
+"""Netlink's framing, rtnetlink dump requests, and the few message types that route monitoring needs. No I/O.
 
 A general parser costs about 0.1 ms a message; on the failover's hot path, and under a burst of thousands of changes,
 that decides whether the socket overruns. Layouts: linux/netlink.h, linux/rtnetlink.h, linux/if_link.h (host order).
@@ -15,6 +15,7 @@ RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 RTM_NEWNEXTHOP, RTM_DELNEXTHOP, RTM_GETNEXTHOP = 104, 105, 106
 NLMSG_ERROR, NLMSG_DONE = 2, 3
+REQUEST, ACK, DUMP_INTERRUPTED, DUMP, REPLACE, EXCLUSIVE, CREATE = 0x1, 0x4, 0x10, 0x300, 0x100, 0x200, 0x400
 FIRST_SEQUENCE = 1 << 16
 """Route events carry the sequence number of the request that caused them. wireguard-go mistakes numbers up to 65,536
 for replies to its own queries, and then switches to a source address its peer does not know (routineRouteListener).
@@ -22,12 +23,11 @@ for replies to its own queries, and then switches to a source address its peer d
 GROUPS = (1, 5, 7, 9, 11)
 """RTNLGRP_LINK, IPV4_IFADDR, IPV4_ROUTE, IPV6_IFADDR, IPV6_ROUTE."""
 
-_NLM_F_REQUEST, _NLM_F_DUMP = 0x1, 0x300
-_HEADER = struct.Struct("=IHHII")
+HEADER = struct.Struct("=IHHII")
 RTMSG = struct.Struct("=BBBBBBBBI")
 IFINFOMSG = struct.Struct("=BxHiII")
 IFADDRMSG = struct.Struct("=BBBBI")
-_ATTRIBUTE = struct.Struct("=HH")
+_ATTRIBUTE, _CODE = struct.Struct("=HH"), struct.Struct("=i")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_TABLE = 1, 4, 5, 15
 _IFLA_IFNAME = 3
 _IFF_UP = 0x1
@@ -90,38 +90,42 @@ def dump_request(what: int, family: int, sequence: int, table: int = 0, protocol
     elif what == RTM_GETADDR:
         body = IFADDRMSG.pack(family, 0, 0, 0, 0)
     else:
-        body = (
-            RTMSG.pack(family, 0, 0, 0, 0, protocol, 0, 0, 0)
-            + _ATTRIBUTE.pack(8, _RTA_TABLE)
-            + struct.pack("=I", table)
-        )
-    return _HEADER.pack(_HEADER.size + len(body), what, _NLM_F_REQUEST | _NLM_F_DUMP, sequence, 0) + body
+        body = RTMSG.pack(family, 0, 0, 0, 0, protocol, 0, 0, 0) + attribute(_RTA_TABLE, struct.pack("=I", table))
+    return message(what, DUMP, body, sequence)
+
+
+def message(kind: int, flags: int, body: bytes, sequence: int = 0) -> bytes:
+    """Encode a netlink request."""
+    return HEADER.pack(HEADER.size + len(body), kind, REQUEST | flags, sequence, 0) + body
+
+
+def error_code(body: bytes) -> int:
+    """Return the errno in the body of NLMSG_ERROR or NLMSG_DONE, or 0 for success."""
+    return -_CODE.unpack_from(body)[0] if len(body) >= 4 else 0
 
 
 def parse(data: bytes) -> Iterator[Message]:
     """Yield the route, link, address removal and end-of-dump messages in a netlink datagram, skipping all others."""
     for kind, _flags, sequence, body in frames(data):
         if kind in (RTM_NEWROUTE, RTM_DELROUTE):
-            message = _route(body, kind == RTM_NEWROUTE, sequence)
-            if message is not None:
-                yield message
+            if route := _route(body, kind == RTM_NEWROUTE, sequence):
+                yield route
         elif kind in (RTM_NEWLINK, RTM_DELLINK):
             yield _link(body, kind == RTM_DELLINK)
         elif kind == RTM_DELADDR:
             yield AddressRemoved(struct.unpack_from("=I", body, 4)[0])
         elif kind in (NLMSG_DONE, NLMSG_ERROR):
-            code = struct.unpack_from("=i", body)[0] if len(body) >= 4 else 0
-            yield DumpDone(sequence, -code)
+            yield DumpDone(sequence, error_code(body))
 
 
 def frames(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
     """Yield (type, flags, sequence, body) for each message in a netlink datagram, stopping at a truncated one."""
-    offset = 0
-    while offset + _HEADER.size <= len(data):
-        length, kind, flags, sequence, _port = _HEADER.unpack_from(data, offset)
-        if length < _HEADER.size or offset + length > len(data):
+    offset, end, header = 0, len(data), HEADER.size
+    while offset + header <= end:
+        length, kind, flags, sequence, _port = HEADER.unpack_from(data, offset)
+        if length < header or offset + length > end:
             return
-        yield kind, flags, sequence, data[offset + _HEADER.size : offset + length]
+        yield kind, flags, sequence, data[offset + header : offset + length]
         offset += (length + 3) & ~3
 
 

@@ -16,15 +16,15 @@ from dataplane.diff import SetLink
 from dataplane.errors import Conflict, FeatureMissing, KernelRefused, KernelTimeout
 from dataplane.model import Link
 from dataplane.rtnetlink.netlink import Netlink
-from dataplane.rtnetlink.query import ACK, DUMP, Queries
-from dataplane.rtnetlink.wire import attributes
+from dataplane.rtnetlink.transport import NETLINK_GENERIC, NetlinkSocket
+from dataplane.rtnetlink.wire import ACK, DUMP, attributes
 from dataplane.wireguard import genl
 from dataplane.wireguard.keys import read_private_key
 from dataplane.wireguard.port import DeviceState, PeerUpdate
 from dataplane.wireguard.resolver import resolved
 
 _DEADLINE_S = 2.0
-_NETLINK_GENERIC, _GENL_ID_CTRL = 16, 16
+_GENL_ID_CTRL = 16
 _GET_FAMILY, _FAMILY_ID, _FAMILY_NAME = b"\3\1\0\0", 1, 2
 
 
@@ -59,7 +59,7 @@ class KernelWireGuard:
         self._netlink = netlink
         self._namespace = namespace
         self._deadline_s = deadline_s
-        self._queries = Queries(_NETLINK_GENERIC, namespace)
+        self._socket = NetlinkSocket(NETLINK_GENERIC, namespace)
 
     async def ensure_device(
         self, name: str, private_key_file: Path, listen_port: int | None, mtu: int, alias: str
@@ -96,7 +96,7 @@ class KernelWireGuard:
             raise Conflict((problem,)) from error
 
     async def read(self, name: str) -> DeviceState:
-        return genl.parse_device(_request(self._queries, name, {}, "get"))
+        return genl.parse_device(_request(self._socket, name, {}, "get"))
 
     async def update(self, name: str, peers: Sequence[PeerUpdate]) -> None:
         for encoded in genl.peer_lists([await resolved(update, self._deadline_s) for update in peers]):
@@ -104,17 +104,17 @@ class KernelWireGuard:
             if any(update.remove for update in peers):
                 await self._set_in_thread(name, fields, "set peers")
             else:
-                _request(self._queries, name, fields, "set peers")
+                _request(self._socket, name, fields, "set peers")
 
     async def close(self) -> None:
-        self._queries.close()
+        self._socket.close()
 
     async def _set_in_thread(self, name: str, fields: Mapping[int, bytes], what: str) -> None:
         """Make a change for which the kernel waits for an RCU grace period, without blocking the event loop."""
 
         def request() -> None:
-            with closing(Queries(_NETLINK_GENERIC, self._namespace)) as queries:
-                _request(queries, name, fields, what)
+            with closing(NetlinkSocket(NETLINK_GENERIC, self._namespace)) as sock:
+                _request(sock, name, fields, what)
 
         try:
             await asyncio.wait_for(asyncio.to_thread(request), self._deadline_s)
@@ -139,14 +139,14 @@ class KernelWireGuard:
         return device.public_key is None and not device.peers
 
 
-def _request(queries: Queries, name: str, fields: Mapping[int, bytes], what: str) -> list[bytes]:
+def _request(sock: NetlinkSocket, name: str, fields: Mapping[int, bytes], what: str) -> list[bytes]:
     """Set `fields` on the device `name`, or dump it if there are none. Raises KernelRefused."""
     header, flags = (genl.SET_DEVICE, ACK) if fields else (genl.GET_DEVICE, DUMP)
     try:
         # Not cached: the family's id changes when the module is reloaded.
-        (family,) = queries.ask(_GENL_ID_CTRL, _GET_FAMILY, {_FAMILY_NAME: b"wireguard\0"})
+        (family,) = sock.ask(_GENL_ID_CTRL, _GET_FAMILY, {_FAMILY_NAME: b"wireguard\0"})
         kind = struct.unpack("=H", dict(attributes(family, len(_GET_FAMILY)))[_FAMILY_ID])[0]
-        return queries.ask(kind, header, {genl.IFNAME: name.encode() + b"\0", **fields}, flags)
+        return sock.ask(kind, header, {genl.IFNAME: name.encode() + b"\0", **fields}, flags)
     except KernelRefused as error:
         raise KernelRefused(error.errno, f"{what} on {name}") from error
 

@@ -71,6 +71,7 @@ def test_a_tcp_entry_without_a_state_is_skipped() -> None:
 @given(st.binary(max_size=300), connections())
 def test_malformed_input_raises_only_value_error(data: bytes, one: Connection) -> None:
     list(wire.parse(data))
+    wire.decode(data)
     whole = wire.creating(one)
     list(wire.parse(whole[: len(data)] + data))
     for text in (data, wire.pack(NEWS, one, MASK)[: len(data)] + data):

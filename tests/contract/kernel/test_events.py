@@ -185,8 +185,8 @@ async def test_a_closed_reader_tells_nothing(bench: Bench) -> None:
 async def test_a_reader_that_can_t_go_on_says_so(bench: Bench) -> None:
     waiting = asyncio.create_task(bench.events.until_broken())
     await asyncio.sleep(0)
-    assert bench.events._socket is not None
-    os.dup2(os.open(os.devnull, os.O_RDONLY), bench.events._socket.fileno())
+    assert bench.events._subscription is not None
+    os.dup2(os.open(os.devnull, os.O_RDONLY), bench.events._subscription.socket.fileno())
     bench.events.poll()
     with pytest.raises(KernelRefused, match="route events"):
         await asyncio.wait_for(waiting, 5)
@@ -197,5 +197,5 @@ def test_netlink_sockets_open_in_an_unprivileged_container():
     container = ("unshare", "--user", "--map-root-user", "--net")
     if subprocess.run([*container, "true"], check=False).returncode:
         pytest.skip("needs user namespaces")
-    program = "from dataplane.conntrack import table; table._open().close()"
+    program = "from dataplane.rtnetlink.transport import open_socket; open_socket(0, buffer_bytes=1 << 26).close()"
     subprocess.run([*container, sys.executable, "-c", program], check=True, timeout=60)

@@ -128,7 +128,7 @@ async def test_an_agent_whose_routes_can_t_be_watched_is_told(
     exhausted.undo()
     await events.start()
     monkeypatch.setattr(select, "epoll", refusing)
-    events._reopen()  # as after an overrun
+    events._on_error(errno.ENOBUFS)
     with pytest.raises(KernelRefused, match="EMFILE"):
         await asyncio.wait_for(events.until_broken(), 1)
     events.close()

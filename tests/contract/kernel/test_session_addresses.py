@@ -18,6 +18,7 @@ from dataplane.host.sysctl import Sysctls
 from dataplane.nft.sessions import Kept
 from dataplane.owner_notices import PORT, Channel, Notice, pool_id
 from dataplane.rtnetlink.netlink import Netlink
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from fsm.records import AgentBase, NodePool, Tunnel
 from orchestrator.agents.node import session_addresses, session_conflicts
 from orchestrator.agents.node.session_audit import SessionAudit
@@ -259,9 +260,8 @@ def track(protocol, backend, source, target="192.0.2.10", idle_s=0):
     packed = [part for address, port in ends for part in (socket.inet_aton(address), port.to_bytes(2))]
     state = wire.ESTABLISHED if protocol == wire.TCP else 0
     entry = wire.Connection(protocol, *packed, state, wire.ASSURED | wire.SEEN_REPLY, 432_000 - idle_s, MARK)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12) as link:
-        link.send(wire.creating(entry))
-        assert next(wire.parse(link.recv(4096)))[2] == 0
+    with closing(NetlinkSocket(NETLINK_NETFILTER)) as sock:
+        sock.request(wire.creating(entry))
 
 
 @pytest.fixture
