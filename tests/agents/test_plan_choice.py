@@ -108,6 +108,10 @@ def test_routes_to_the_owner_are_not_taken_for_a_plan_that_returns_to_it():
     assert carried_out(pools(plan=(TO_B, Plan("gw-a", 5, 4))), {V4: "wg-a"}, DEVICES) == {}
 
 
+def test_a_missing_route_is_not_taken_for_a_failover_to_a_gateway_without_a_tunnel():
+    assert carried_out(pools(), {}, {"gw-a": "wg-a"}) == {}
+
+
 @pytest.mark.parametrize(("health", "evidence"), [(DEAD, {"session": "down", "probe": "failing"}), (None, {})])
 def test_a_failover_is_logged_with_the_health_of_the_old_owner_if_it_is_known(health, evidence):
     fields = told_of("web", Accepted(EdgePool((V4,), "gw-b", 4), 100, left=health))

@@ -84,6 +84,6 @@ def carried_out(
         command = accepted.command
         through = {routed.get(prefix) for prefix in command.prefixes}
         for plan in next_plans(command):
-            if through == {devices.get(plan.target)} != {devices.get(command.owner or "")}:
+            if plan.target in devices and plan.target != command.owner and through == {devices[plan.target]}:
                 found.setdefault(pool, plan.epoch)
     return found
