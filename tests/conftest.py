@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, settings
 from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
+from fsm._compat import members
 from tests import pinned
 from tests.turns import ALONE, TOGETHER, Turns
 
@@ -202,6 +203,19 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     pinned.may_build = any(map(item.get_closest_marker, ("system", *ON_DEMAND)))
+
+
+_released_names_used: list[str] = []
+members.observer = _released_names_used.append
+
+
+@pytest.fixture(autouse=True)
+def only_current_names(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a test outside tests/compat if it, or the code that it runs, uses a name of the compatibility layer."""
+    _released_names_used.clear()
+    yield
+    if tier_of(request.path) != "compat" and _released_names_used:
+        pytest.fail(f"use the current names (fsm/_compat) of {sorted(set(_released_names_used))}", pytrace=False)
 
 
 @pytest.fixture(scope="session", autouse=True)

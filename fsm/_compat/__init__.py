@@ -13,6 +13,8 @@ A file in `tables` may define:
       "Issued": "orchestrator.pki.issue:Issued"    a name that is now in another module
       "Controller.told": "on_update"               a method, attribute or field; subclasses may override it
       "LeaderLoop.turns": "pacer.passes"           a member that is now in a collaborator
+      "Controller.sync_report": "MODULE:function"  a method or property that an adapter implements; if a subclass
+                                                   overrides it, `function.on_override(subclass)` is called
       "Controller.on_update(place)": "key"         a keyword argument; a constructor is `Class.__init__`
 
 Type checkers do not see these names, so mypy rejects them in our source. `tests/conftest.py` rejects them in tests.

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from functools import reduce, wraps
+from importlib import import_module
 from inspect import iscoroutinefunction, unwrap
 from types import FunctionType, ModuleType
 from typing import Any
@@ -90,6 +91,12 @@ class _Class:
         """Keep each implementation under its current name, and make the released name an alias of it."""
         for released, current in self._members.items():
             definition = self._definition(owner, released)
+            if ":" in current:
+                if owner is self._root:
+                    setattr(owner, released, _Adapter(owner, released, current))
+                elif definition is not None and (on_override := getattr(_load(current), "on_override", None)):
+                    on_override(owner)
+                continue
             if definition is not None and current not in vars(owner) and "." not in current:
                 note_use(f"{self._root.__name__}.{released}")
                 setattr(owner, current, vars(definition)[released])
@@ -105,7 +112,7 @@ class _Class:
         """Return `owner` or its mixin, if it implements a member under the released name."""
         for candidate in owner.__mro__:
             if released in vars(candidate):
-                return None if isinstance(vars(candidate)[released], _Alias) else candidate
+                return None if isinstance(vars(candidate)[released], (_Alias, _Adapter)) else candidate
         return None
 
     def _adapt_keywords(self, owner: type, name: str, keywords: dict[str, str]) -> None:
@@ -162,3 +169,20 @@ class _Alias:
 
     def __delete__(self, instance: object) -> None:
         delattr(reduce(getattr, self._path, instance), self._current)
+
+
+class _Adapter:
+    """A descriptor for a released method or property that an adapter implements. It imports the adapter on first use."""
+
+    def __init__(self, owner: type, released: str, target: str) -> None:
+        self._label, self._target = f"{owner.__name__}.{released}", target
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        if instance is not None:
+            note_use(self._label)
+        return _load(self._target).__get__(instance, owner)
+
+
+def _load(target: str) -> Any:
+    module, _, name = target.partition(":")
+    return getattr(import_module(module), name)

@@ -100,9 +100,9 @@ class Duty:
     def observe(self) -> None:
         """Poll the state that this controller monitors. Called every second and before each reconcile pass."""
 
-    def report_section(self) -> object | None:
-        """Return this controller's part of the gateway's report, if any. Its type selects the field of `NodeReport`."""
-        return None
+    def report_sections(self) -> Sequence[object]:
+        """Return this controller's parts of the gateway's report. The type of each selects a field of `NodeReport`."""
+        return ()
 
     def report(self) -> None:
         """Publish the observed state to the store. Called after each reconcile pass."""

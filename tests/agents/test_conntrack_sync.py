@@ -54,7 +54,7 @@ async def test_saved_peers_and_pools_apply_until_etcd_answers():
     assert host.wanted.active == (SESSION,), "authoritative only once the table is restored"
     host.controller.heard(None)
     await host.ready_at(3)
-    assert (host.wanted, host.controller.report_section()) == (None, None)
+    assert (host.wanted, host.controller.report_sections()) == (None, [])
 
 
 @pytest.mark.parametrize(("state", "wait_s"), [("silent", 5), ("syncing", 15)])
@@ -62,21 +62,21 @@ async def test_a_peer_delays_readiness_only_for_a_while(state, wait_s):
     host = Host()
     assert not await host.ready_at(wait_s - 1, state)
     assert await host.ready_at(wait_s + 1, state)
-    assert host.controller.report_section() == SyncReport({"gw-b": state})
+    assert host.controller.report_sections() == [SyncReport({"gw-b": state})]
 
 
 async def test_the_last_status_of_a_stalled_process_does_not_count():
     host = Host()
     await host.ready_at(1, "ok")
     assert await host.ready_at(10)
-    assert host.controller.report_section() == SyncReport({"gw-b": "stopped"})
+    assert host.controller.report_sections() == [SyncReport({"gw-b": "stopped"})]
 
 
 async def test_under_an_older_leader_all_peers_are_legacy_peers():
     host = Host(replace(SAVED, base=replace(SAVED.base, sync_peers=None)))
     await host.ready_at(1)
     assert host.wanted.peers == (SyncPeer(PEER.address, PEER.address),)
-    assert host.controller.report_section().unencrypted == (PEER.address,)
+    assert host.controller.report_sections()[0].unencrypted == (PEER.address,)
 
 
 def test_every_expected_peer_has_metrics():

@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from fsm._compat import members
 from fsm.fence import Accepted, FenceState
 from fsm.records import EdgePool, GatewayWitness, Plan, SyncReport
 from fsm.records.cluster import ClusterReport
@@ -15,18 +14,29 @@ from orchestrator.agents.edge import failover
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.node.reporting import node_report
 
-
-@pytest.fixture(autouse=True)
-def _released_names_allowed(monkeypatch):
-    monkeypatch.setattr(members, "observer", None)
+SECTIONS = {"sync": SyncReport({"gw-b": "ok"}), "cluster": ClusterReport(True)}
 
 
-@pytest.mark.parametrize(("field", "section"), [("sync", SyncReport({"gw-b": "ok"})), ("cluster", ClusterReport(True))])
-def test_a_released_report_hook_fills_its_field(field, section):
-    released = type("Released", (controller.Duty,), {f"{field}_report": lambda _self: section})
+@pytest.mark.parametrize("fields", [["sync"], ["cluster"], ["sync", "cluster"]])
+def test_released_report_hooks_fill_their_fields(fields):
+    hooks = {f"{field}_report": lambda _self, field=field: SECTIONS[field] for field in fields}
+    released = type("Released", (controller.Duty,), hooks)
     shell = Mock(duties=(controller.Duty(), released()), preconditions=(), faults=tuple)
     report = node_report(shell, Mock(reached=tuple), 0, (), (), leaving=False, handshakes_s={})
-    assert {"sync": report.sync, "cluster": report.cluster} == {"sync": None, "cluster": None, field: section}
+    assert [report.sync, report.cluster] == [SECTIONS[field] if field in fields else None for field in SECTIONS]
+
+
+def test_a_released_report_hook_returns_only_its_own_section():
+    class Syncing(controller.Duty):
+        def report_sections(self):
+            return [SECTIONS["sync"]]
+
+    class Extended(Syncing):
+        def cluster_report(self):
+            return super().cluster_report() or SECTIONS["cluster"]
+
+    assert (Syncing().sync_report(), Syncing().cluster_report()) == (SECTIONS["sync"], None)
+    assert Extended().report_sections() == list(SECTIONS.values())
 
 
 async def test_failovers_calls_its_released_hooks():

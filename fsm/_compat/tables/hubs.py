@@ -1,7 +1,10 @@
 """Names that moved out of the leader's loop and the agents' controllers."""
 
 NAMES: dict[str, dict[str, str]] = {
-    "orchestrator.agents.controller": {"Duty.cluster_report": "report_section", "Duty.sync_report": "report_section"},
+    "orchestrator.agents.controller": {
+        "Duty.cluster_report": "orchestrator._compat.agents:cluster_report",
+        "Duty.sync_report": "orchestrator._compat.agents:sync_report",
+    },
     "orchestrator.agents.edge.controller": {
         "ACTING_PER_POOL_S": "orchestrator.agents.edge.failover:REPORT_DELAY_PER_POOL_S",
         "ACTING_S": "orchestrator.agents.edge.failover:REPORT_DELAY_S",

@@ -89,15 +89,15 @@ class ClusterChecks(Duty):
         needed = {path_of(pod)[1] for pod in self._pods or ()}
         return tuple(sorted(needed.difference(self._families or ()))) if self._synced else ()
 
-    def report_section(self) -> ClusterReport | None:
-        """Return the results for the gateway's report; None outside Kubernetes."""
+    def report_sections(self) -> list[ClusterReport]:
+        """Return the results for the gateway's report; nothing outside Kubernetes."""
         if self._pods is None:
-            return None
+            return []
         results = self._probe.results
         reached, missed, expected = (
             tuple(sorted(each)) for each in (results.reached, results.missed, self._expected())
         )
-        return ClusterReport(self._synced, reached, missed, expected, self._unsynced())
+        return [ClusterReport(self._synced, reached, missed, expected, self._unsynced())]
 
     def _expected(self) -> frozenset[str]:
         """Return the missed pods that should answer.

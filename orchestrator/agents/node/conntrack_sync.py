@@ -148,6 +148,6 @@ class Connections(Duty):
         settled = (SyncState.OK, SyncState.SILENT) if waited_s > _CONNECT_WITHIN_S else (SyncState.OK,)
         return waited_s > LATEST_S or all(peer.state in settled for peer in peers)
 
-    def report_section(self) -> SyncReport | None:
-        """Return the last checked conntrack sync state of each peer gateway, or None if sync is not in use."""
-        return self._report
+    def report_sections(self) -> list[SyncReport]:
+        """Return the last checked conntrack sync state of each peer gateway, if sync is in use."""
+        return [self._report] if self._report else []

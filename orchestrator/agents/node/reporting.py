@@ -36,7 +36,7 @@ def node_report(
     reached = lan_probe.reached()
     checked = bool(shell.preconditions) and RECONCILIATION not in shell.problems
     impairments = [(text, controller.feature) for controller in shell.duties for text in controller.lacking()]
-    sections = [controller.report_section() for controller in shell.duties]
+    sections = [section for controller in shell.duties for section in controller.report_sections()]
     return NodeReport(
         instance=shell.instance,
         ready=checked and all(each.ok for each in shell.preconditions),

@@ -48,7 +48,7 @@ class Node:
 
     @property
     def report(self) -> ClusterReport:
-        found = self.checks.report_section()
+        found = next(iter(self.checks.report_sections()), None)
         assert found is not None
         return found
 
@@ -150,7 +150,7 @@ async def test_a_missing_kube_proxy_is_a_fault_only_in_kubernetes_and_without_a_
     outside, member = node(namespace, None), node(namespace, ())
     for each in (outside, member):
         await each.checks.check(KernelState())
-    assert (outside.checks.report_section(), outside.faults()) == (None, [])
+    assert (outside.checks.report_sections(), outside.faults()) == ([], [])
     assert (member.report, member.faults()) == (ClusterReport(False), ["kube-proxy has not programmed its Services"])
     await member.checks.check(KernelState(frozenset({Link("cilium_host", "veth", 1500)})))
     assert member.faults() == []
