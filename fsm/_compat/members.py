@@ -172,7 +172,7 @@ class _Alias:
 
 
 class _Adapter:
-    """A descriptor for a released method or property that an adapter implements. It imports the adapter on first use."""
+    """A descriptor for a released method or property that an adapter implements. Imports the adapter on first use."""
 
     def __init__(self, owner: type, released: str, target: str) -> None:
         self._label, self._target = f"{owner.__name__}.{released}", target
