@@ -10,19 +10,24 @@ from orchestrator.daemon.state_file import StateFileError
 MAX_CHARS = 500
 """Length limit of a message. An error may name a thousand pools, and every problem is written to the store."""
 
-SET_ASIDE = "rejected"
-"""Key prefix for invalid desired state that the agent rejected. Retrying does not help."""
-ON_DISK = f"{SET_ASIDE}, in the state file:"
-"""Key prefix for invalid entries in the state file. They are cleared by the first update from the store."""
 
-MEMORY = "store identity"
+class NoRetry(str):
+    """The key, or the category, of problems that another reconcile pass cannot fix."""
+
+
+SET_ASIDE = NoRetry("rejected")
+"""Category for invalid desired state that the agent rejected."""
+ON_DISK = NoRetry(f"{SET_ASIDE}, in the state file:")
+"""Category for invalid entries in the state file. They are cleared by the first update from the store."""
+
+MEMORY = NoRetry("store identity")
 """Key for a failure to save the store's identity and revision. That is written often, so it shows a full disk first."""
 
-PORTS, NARROW = "ports", "mtu"
+PORTS, NARROW = NoRetry("ports"), NoRetry("mtu")
 """Keys for SNAT port exhaustion and for a fabric MTU that is too small. Only an operator can fix these."""
 
-ENDPOINT = "endpoint"
-"""Key prefix for an edge whose host name does not resolve."""
+ENDPOINT = NoRetry("endpoint")
+"""Category for an edge whose host name does not resolve."""
 
 _EXPECTED = (BirdError, DataplaneError, StateFileError, ValueError)
 """Expected errors, whose messages need no source location."""
@@ -53,7 +58,7 @@ class Problems:
     @property
     def pressing(self) -> bool:
         """Whether any active problem might be fixed by another reconcile pass."""
-        return any(not key.startswith((SET_ASIDE, MEMORY, PORTS, NARROW, ENDPOINT)) for key in self._texts)
+        return any(not isinstance(key, NoRetry) for key in self._texts)
 
     def set(self, where: str, error: object) -> None:
         """Record a problem, and log it if the message is new."""
@@ -84,9 +89,9 @@ class Problems:
     def exactly(self, kind: str, texts: Mapping[str, str]) -> None:
         """Replace all problems of the category `kind` with `texts`, which maps object names to messages.
 
-        Each problem is stored under the key `KIND NAME`.
+        Each problem is stored under the key `KIND NAME`, which is `NoRetry` if `kind` is.
         """
-        present = {f"{kind} {name}": text for name, text in texts.items()}
+        present = {type(kind)(f"{kind} {name}"): text for name, text in texts.items()}
         self.clear(*(key for key in self._texts.copy() if key.startswith(f"{kind} ") and key not in present))
         for key, text in present.items():
             self.set(key, text)

@@ -14,13 +14,13 @@ from fsm.listing import few
 from fsm.records import AgentBase, PathFault, Precondition
 from fsm.records.cluster import ClusterReport, PodTarget
 from orchestrator.agents.controller import Duty
-from orchestrator.agents.problems import SET_ASIDE
+from orchestrator.agents.problems import SET_ASIDE, NoRetry
 from orchestrator.agents.runtime import Shell
 from orchestrator.agents.validation import sound_pods
 
 OTHER_PROXIES = frozenset({"cilium_host", "bpfin.cali", "antrea-gw0", "ovn-k8s-mp0", "ovn0", "kube-dummy-if"})
 """Interfaces of network plugins that can replace kube-proxy."""
-INVALID_PODS = f"{SET_ASIDE}, to probe:"
+INVALID_PODS = NoRetry(f"{SET_ASIDE}, to probe:")
 """Problem key prefix for a rejected entry of `AgentBase.pods`."""
 ASK_EVERY_S = 5.0
 GONE_AFTER_S = 60.0

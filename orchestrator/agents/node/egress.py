@@ -18,7 +18,7 @@ from orchestrator.agents.node import egress_routes, preconditions
 from orchestrator.agents.node import egress_state as project
 from orchestrator.agents.node.egress_state import EgressState, Outside
 from orchestrator.agents.persistence import Kept
-from orchestrator.agents.problems import NARROW, PORTS, SET_ASIDE
+from orchestrator.agents.problems import NARROW, PORTS, SET_ASIDE, NoRetry
 from orchestrator.agents.runtime import Shell
 from orchestrator.config.egress import Egress, TenantNetwork
 from orchestrator.store.port import Change
@@ -26,9 +26,9 @@ from orchestrator.store.records import decode
 
 ASK_EVERY_MS, ASK_WHOLE_EVERY_MS = 50, 1000
 """Intervals of the small and the full-size probes to the fabric router."""
-ASTRAY = f"{SET_ASIDE}, tenants of"
+ASTRAY = NoRetry(f"{SET_ASIDE}, tenants of")
 """Problem key for tenants whose return SID was rejected."""
-BROKEN_ATTACHMENT = f"{SET_ASIDE}, attachment"
+BROKEN_ATTACHMENT = NoRetry(f"{SET_ASIDE}, attachment")
 LOOK_EVERY_S, SOON_S = 1.0, 0.2
 """How often BIRD is polled for the fabric session while it is up, and while it is down."""
 ORPHAN_AFTER_S = 30.0

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from orchestrator.agents.controller import Duty
-from orchestrator.agents.problems import SET_ASIDE
+from orchestrator.agents.problems import SET_ASIDE, NoRetry
 from orchestrator.agents.runtime import Shell
 from orchestrator.config.egress import TenantNetwork
 from orchestrator.config.files import parse
@@ -13,7 +13,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.problems import ConfigError
 
 POLL_S = 1.0
-PROBLEM = f"{SET_ASIDE}, configuration"
+PROBLEM = NoRetry(f"{SET_ASIDE}, configuration")
 
 
 class AttachmentReloader(Duty):
