@@ -2,28 +2,12 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
-from typing import Protocol
 
 from dataplane.diff import Op, ReplaceNft, RouteOp, SetSysctl, missing
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import KernelState, Link
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.netlink import Netlink
-
-
-class Kernel(Protocol):
-    """The kernel operations that reconciliation needs."""
-
-    async def read(self, tables: Iterable[int], sysctls: Iterable[str] = ()) -> KernelState:
-        """Read the kernel state, limited to the given routing tables and sysctls."""
-        ...
-
-    async def apply(self, ops: Iterable[Op]) -> None:
-        """Apply operations in order, stopping at the first error without rolling back.
-
-        Consecutive route and rule operations form a batch, the rest of which is applied even if one fails.
-        """
-        ...
 
 
 class LinuxKernel:
@@ -43,10 +27,15 @@ class LinuxKernel:
         return cls(Netlink(namespace, make_link=make_link), Nft(namespace), Sysctls(namespace))
 
     async def read(self, tables: Iterable[int], sysctls: Iterable[str] = ()) -> KernelState:
+        """Read the kernel state, limited to the given routing tables and sysctls."""
         state = await self.netlink.read(tables)
         return replace(state, nft=await self.nft.read(), sysctls=self.sysctls.read(sysctls))
 
     async def apply(self, ops: Iterable[Op]) -> None:
+        """Apply operations in order, stopping at the first error without rolling back.
+
+        Consecutive route and rule operations form a batch, the rest of which is applied even if one fails.
+        """
         batch: list[RouteOp] = []
         for op in ops:
             if isinstance(op, RouteOp):

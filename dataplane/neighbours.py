@@ -11,7 +11,6 @@ from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from dataplane.errors import KernelRefused
-from dataplane.host.capabilities import Capability, raised
 from dataplane.host.readable import Readable
 from dataplane.probe.icmp import checksum
 
@@ -47,16 +46,6 @@ def advertisement(mac: bytes, address: IPv6Address) -> bytes:
     message = struct.pack("!BBHI", _ADVERTISEMENT, 0, summed, _OVERRIDE) + body
     header = struct.pack("!IHBB", 6 << 28, len(message), _ICMPV6, 255) + ends
     return _ALL_IPV6_NODES + mac + struct.pack("!H", _IPV6) + header + message
-
-
-def tell(interface: str, address: str) -> None:
-    """Send one gratuitous ARP or unsolicited NA for `address` on `interface`. Raises KernelRefused."""
-    try:
-        with raised(Capability.NET_RAW), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as link:
-            link.bind((interface, 0))
-            _send(link, address)
-    except OSError as error:
-        raise KernelRefused(error.errno or 0, f"announce {address} on {interface}") from error
 
 
 def _send(link: socket.socket, address: str) -> None:

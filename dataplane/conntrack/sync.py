@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 
 from dataplane.conntrack.channel import Watch
-from dataplane.conntrack.control import GROUP, PORT, STATUS, Sharing, Status, read
+from dataplane.conntrack.control import STATUS, Sharing, Status, read
 from dataplane.conntrack.fence import AddressFence
-from dataplane.conntrack.legacy import LEAST_S, Legacy
+from dataplane.conntrack.legacy import Legacy
 from dataplane.conntrack.mesh import Mesh
 from dataplane.conntrack.replication import ALL_EVERY_S, LIST_EVERY_S, Replicator
 from dataplane.conntrack.session import LAGGING_S, SILENT_S, Frame
@@ -20,8 +20,6 @@ from dataplane.conntrack.table import Table
 from dataplane.host import atomic_file
 from fsm.ports import Clock
 from fsm.types import SyncState
-
-__all__ = ["ALL_EVERY_S", "GROUP", "LEAST_S", "LIST_EVERY_S", "PORT", "STOOD_STILL_S", "Sync"]
 
 STOOD_STILL_S = 2.0
 """After a stall of this length, queued updates are discarded: the pool may have moved meanwhile."""

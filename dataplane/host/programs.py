@@ -95,6 +95,14 @@ async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, w
         env=_ENVIRONMENT,
         umask=_UMASK,
     )
+    output, error_output = await _finish(process, what, deadline_s, stdin)
+    return (output + error_output if warnings else output).decode()
+
+
+async def _finish(
+    process: asyncio.subprocess.Process, what: str, deadline_s: float, stdin: bytes | None = None
+) -> tuple[bytes, bytes]:
+    """Wait for a process to succeed, and return its output and error output. Kills it if the wait ends early."""
     try:
         async with asyncio.timeout(deadline_s):
             output, error_output = await process.communicate(stdin)
@@ -105,8 +113,9 @@ async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, w
             process.kill()
             await process.wait()
     if process.returncode != 0:
-        raise KernelRefused(0, what, error_output.decode(errors="replace").strip() or f"exit {process.returncode}")
-    return (output + error_output if warnings else output).decode()
+        message = (error_output or b"").decode(errors="replace").strip()
+        raise KernelRefused(0, what, message or f"exit {process.returncode}")
+    return output, error_output
 
 
 async def start_child(program: Program, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
@@ -171,13 +180,4 @@ async def _start_detached(
         env=_ENVIRONMENT,
         umask=_UMASK,
     )
-    try:
-        async with asyncio.timeout(deadline_s):
-            _, error_output = await process.communicate()
-    except TimeoutError as error:
-        process.kill()
-        await process.wait()
-        raise KernelTimeout(what, deadline_s) from error
-    if process.returncode != 0:
-        message = (error_output or b"").decode(errors="replace").strip()
-        raise KernelRefused(0, what, message or f"exit {process.returncode}")
+    await _finish(process, what, deadline_s)

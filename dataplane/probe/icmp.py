@@ -12,10 +12,6 @@ from dataplane.errors import KernelRefused
 from dataplane.host.namespace import entered
 from dataplane.host.readable import Readable
 
-SMALL_BYTES = 16
-"""Payload of an ordinary echo request: the token and the number."""
-
-_SO_BINDTODEVICE = socket.SO_BINDTODEVICE
 _ICMP_FILTER = 1  # linux/icmp.h
 _SOL_RAW, _SOL_ICMPV6 = 255, 58
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23
@@ -83,7 +79,7 @@ class EchoSocket:
                 sock.setsockopt(_SOL_ICMPV6, _ICMP_FILTER, bytes(passing))
                 sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE)
             if device is not None:
-                sock.setsockopt(socket.SOL_SOCKET, _SO_BINDTODEVICE, device.encode())
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
             if source is not None:
                 sock.bind((source, 0))
         except OSError:

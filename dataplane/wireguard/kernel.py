@@ -20,7 +20,7 @@ from dataplane.rtnetlink.transport import NETLINK_GENERIC, NetlinkSocket
 from dataplane.rtnetlink.wire import ACK, DUMP, attributes
 from dataplane.wireguard import genl
 from dataplane.wireguard.keys import read_private_key
-from dataplane.wireguard.port import DeviceState, PeerUpdate
+from dataplane.wireguard.port import DeviceState, PeerUpdate, port_taken, refuse_foreign
 from dataplane.wireguard.resolver import resolved
 
 _DEADLINE_S = 2.0
@@ -73,9 +73,8 @@ class KernelWireGuard:
         if link is None:
             await _create(self._netlink, name)
             link = Link(name, "wireguard", 0, "", up=False)
-        elif not link.ours and not await self._is_blank(name):
-            problem = f"interface {name} exists but is not managed by bgplb (alias {link.alias!r}): remove or rename it"
-            raise Conflict((problem + ", or change interface_prefix",))
+        else:
+            await refuse_foreign(self, link)
         wanted = Link(name, "wireguard", mtu, alias, up=True)
         if replace(link, kind=wanted.kind) != wanted:
             await self._netlink.apply([SetLink(wanted)])
@@ -92,8 +91,7 @@ class KernelWireGuard:
         except KernelRefused as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-            problem = f"UDP port {listen_port} for {name} is taken: stop its process (ss -lunp), or change portBase"
-            raise Conflict((problem,)) from error
+            raise port_taken(name, listen_port) from error
 
     async def read(self, name: str) -> DeviceState:
         return genl.parse_device(_request(self._socket, name, {}, "get"))
@@ -130,13 +128,6 @@ class KernelWireGuard:
                 raise
             problem = f"interface {name} was made by wireguard-go: remove it (the agent's cleanup does), or set "
             raise Conflict((problem + "wireguard.backend to auto or userspace",)) from error
-
-    async def _is_blank(self, name: str) -> bool:
-        try:
-            device = await self.read(name)
-        except KernelRefused:
-            return False
-        return device.public_key is None and not device.peers
 
 
 def _request(sock: NetlinkSocket, name: str, fields: Mapping[int, bytes], what: str) -> list[bytes]:

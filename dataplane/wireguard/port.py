@@ -5,9 +5,13 @@ has one owner, so adding it there atomically removes it from the other peer.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
+
+from dataplane.errors import Conflict, KernelRefused
+from dataplane.model import Link
 
 ANY_PORT = 0
 """As a `listen_port`: move to a free port of the kernel's choice. None keeps the current one."""
@@ -83,3 +87,20 @@ class WireGuard(Protocol):
     async def close(self) -> None:
         """Close the backend's control sockets, leaving the WireGuard devices and their peers configured."""
         ...
+
+
+async def refuse_foreign(backend: WireGuard, link: Link) -> None:
+    """Raise Conflict unless `link` is ours. So is one without a key and peers: we crashed before setting its alias."""
+    if link.ours:
+        return
+    with suppress(KernelRefused):
+        device = await backend.read(link.name)
+        if device.public_key is None and not device.peers:
+            return
+    problem = f"interface {link.name} exists but is not managed by bgplb (alias {link.alias!r}): remove or rename it"
+    raise Conflict((problem + ", or change interface_prefix",))
+
+
+def port_taken(name: str, port: int | None) -> Conflict:
+    """Return the error for a listen port that another socket has bound."""
+    return Conflict((f"UDP port {port} for {name} is taken: stop its process (ss -lunp), or change portBase",))

@@ -7,17 +7,16 @@ for as long as that process runs.
 import asyncio
 import errno
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from dataplane.diff import SetLink
-from dataplane.errors import Conflict, KernelError, KernelRefused, KernelTimeout
+from dataplane.errors import KernelError, KernelRefused, KernelTimeout
 from dataplane.host.programs import start_detached
 from dataplane.model import Link
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.wireguard import uapi_text
 from dataplane.wireguard.keys import PrivateKey, read_private_key
-from dataplane.wireguard.port import DeviceState, PeerUpdate
+from dataplane.wireguard.port import DeviceState, PeerUpdate, port_taken, refuse_foreign
 from dataplane.wireguard.resolver import resolved
 
 SOCKET_DIR = Path("/var/run/wireguard")
@@ -118,13 +117,10 @@ class UserspaceWireGuard:
             link = await self._netlink.link(name)
             if link is None:
                 raise KernelError(f"wireguard-go started but there is no interface {name}: see its log")
-        elif not link.ours and not await self._is_blank(name):
-            raise Conflict(
-                (f"interface {name} exists but is not managed by bgplb (alias {link.alias!r}): remove or rename it, "
-                 f"or change interface_prefix",)
-            )  # fmt: skip
+        else:
+            await refuse_foreign(self, link)
         wanted = Link(name, link.kind, mtu, alias, up=True)
-        if replace(link, kind=wanted.kind) != wanted:
+        if link != wanted:
             await self._netlink.apply([SetLink(wanted)])
         await self._set_key_and_port(name, key, listen_port)
 
@@ -157,17 +153,7 @@ class UserspaceWireGuard:
         except KernelRefused as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-            raise Conflict(
-                (f"UDP port {listen_port} for {name} is taken: stop its process (ss -lunp), or change portBase",)
-            ) from error
-
-    async def _is_blank(self, name: str) -> bool:
-        """Whether the device has no key and no peers, which means that we crashed before setting its alias."""
-        try:
-            device = await self.read(name)
-        except KernelRefused:
-            return False
-        return device.public_key is None and not device.peers
+            raise port_taken(name, listen_port) from error
 
     def _control(self, name: str) -> _Control:
         if name not in self._controls:

@@ -5,15 +5,19 @@ import itertools
 import os
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from dataplane.diff import Op, diff
 from dataplane.errors import ProgramMissing
+from dataplane.host.namespace import entered
 from dataplane.host.programs import Program, path_of
-from dataplane.kernel import Kernel
+from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
+from dataplane.neighbours import Announcer
+from tests.contract.kernel.fakes import FakeKernel
 
 _numbers = itertools.count()
 
@@ -104,7 +108,13 @@ def wire(namespace: str, one: str, other: str) -> None:
         ip("-n", namespace, "link", "set", name, "up")
 
 
-async def converge(kernel: Kernel, desired: KernelState, tables: Iterable[int]) -> tuple[Op, ...]:
+def announce_address(namespace: str, interface: str, address: str) -> None:
+    """Send one gratuitous ARP or unsolicited neighbour advertisement. Needs a running event loop."""
+    with entered(namespace), closing(Announcer(interface, lambda *_: None)) as announcer:
+        announcer.announce(address)
+
+
+async def converge(kernel: LinuxKernel | FakeKernel, desired: KernelState, tables: Iterable[int]) -> tuple[Op, ...]:
     """Make the kernel as desired; the operations that it took, none when it was so already. Raises KernelError."""
     ops = diff(await kernel.read(tables, desired.sysctls), desired)
     await kernel.apply(ops)

@@ -7,7 +7,7 @@ import pytest
 
 from dataplane.diff import AddRoute, AddRule, CreateLink, DeleteRoute, ReplaceRoute, SetLink, SetSysctl
 from dataplane.errors import Conflict, KernelError, KernelRefused
-from dataplane.kernel import Kernel, LinuxKernel
+from dataplane.kernel import LinuxKernel
 from dataplane.model import Address, KernelState, Link, Route, Rule
 from dataplane.nft.rules import EdgeRules
 from tests.contract.kernel.conftest import converge, inside, ip, need
@@ -24,7 +24,7 @@ RULES = EdgeRules(("bgplb-p0",), 1280).ruleset()
 class Subject:
     """A kernel with one foreign interface, route and rule in it, and a way to make ours."""
 
-    kernel: Kernel
+    kernel: LinuxKernel | FakeKernel
     plant: Callable[[KernelState], Awaitable[None]]
 
 

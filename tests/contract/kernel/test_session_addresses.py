@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from dataplane import neighbours
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.control import WANTED, Sharing
 from dataplane.host.namespace import entered
@@ -27,7 +26,7 @@ from orchestrator.agents.problems import Problems
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.sharing import SessionSync
-from tests.contract.kernel.conftest import eventually, inside, ip
+from tests.contract.kernel.conftest import announce_address, eventually, inside, ip
 
 pytestmark = pytest.mark.root
 
@@ -89,9 +88,8 @@ async def started(hosts, peers=()):
 
 
 def announce(hosts, *addresses):
-    with entered(hosts[1]):
-        for address in addresses:
-            neighbours.tell("lan0", address)
+    for address in addresses:
+        announce_address(hosts[1], "lan0", address)
 
 
 def held():

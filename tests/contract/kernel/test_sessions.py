@@ -1,17 +1,16 @@
 """What lets connections outlive their gateway, against the real kernel: rules as it lists them, and neighbours."""
 
+import asyncio
 import time
 from collections.abc import Callable
 
 import pytest
 
-from dataplane import neighbours
-from dataplane.host.namespace import entered
 from dataplane.nft.egress import ComputeEgressRules, Exit, GatewayEgressRules
 from dataplane.nft.rules import parts_of
 from dataplane.nft.sessions import Kept, SessionRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import ip, need
+from tests.contract.kernel.conftest import announce_address, ip, need
 
 SEGMENTS = "fcbb:bb00::/32"
 RULES: dict[str, SessionRules | GatewayEgressRules | ComputeEgressRules] = {
@@ -57,7 +56,7 @@ async def test_the_kernel_lists_the_rules_as_they_were_given(make_namespace: Cal
 
 @pytest.mark.root
 @pytest.mark.parametrize("address", ["10.1.0.200", "fd10::200"])
-def test_neighbours_send_to_the_new_place_at_once(make_namespace: Callable[[], str], address: str) -> None:
+async def test_neighbours_send_to_the_new_place_at_once(make_namespace: Callable[[], str], address: str) -> None:
     here, there = make_namespace(), make_namespace()
     ip("link", "add", "v0", "netns", here, "type", "veth", "peer", "name", "v0", "netns", there)
     for namespace in (here, there):
@@ -68,8 +67,7 @@ def test_neighbours_send_to_the_new_place_at_once(make_namespace: Callable[[], s
     end = time.monotonic() + 10
     while "02:00:00:00:00:99" in ip("-n", there, "neigh", "show", address):
         assert time.monotonic() < end, "the neighbour never heard of it"
-        with entered(here):
-            neighbours.tell("v0", address)
-        time.sleep(0.1)
+        announce_address(here, "v0", address)
+        await asyncio.sleep(0.1)
     mac = ip("-n", here, "-br", "link", "show", "v0").split()[2]
     assert mac in ip("-n", there, "neigh", "show", address)

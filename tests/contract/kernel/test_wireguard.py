@@ -14,7 +14,7 @@ import pytest
 from dataplane.errors import Conflict, KernelRefused, KernelTimeout, KeyFileError
 from dataplane.host.namespace import entered
 from dataplane.host.programs import Program, start_detached
-from dataplane.kernel import Kernel, LinuxKernel
+from dataplane.kernel import LinuxKernel
 from dataplane.model import Link
 from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard
 from dataplane.wireguard.keys import ensure_private_key, parking_key
@@ -35,7 +35,7 @@ class Subject:
     """A WireGuard implementation and the kernel its interfaces are in."""
 
     wireguard: WireGuard
-    kernel: Kernel
+    kernel: LinuxKernel | FakeKernel
     again: Callable[[], WireGuard]
     namespace: str | None
     device: str
