@@ -107,6 +107,18 @@ class NotReady(StrEnum):
     NOT_FORWARDING = "NotForwarding"
 
 
+class Impairment(StrEnum):
+    """What the leader finds wrong with a gateway that passes small probes. Agents report a `Feature` instead."""
+
+    PACKET_LOSS = "PacketLoss"
+    CONGESTION = "Congestion"
+    LARGE_PACKETS = "LargePacketsLost"
+    NEW_CONNECTIONS = "NewConnectionsBlocked"
+    NODE_NOT_READY = "NodeNotReady"
+    NO_KUBE_PROXY = "NoKubeProxy"
+    PODS_UNREACHABLE = "PodsUnreachable"
+
+
 POOL_VERBS = ("drain", "move", "hold", "release", "accept")
 GATEWAY_VERBS = ("gateway-drain", "gateway-undrain", "gateway-silence")
 """The operator's requests whose subject is a pool, and those whose subject is a gateway."""

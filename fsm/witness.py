@@ -17,9 +17,15 @@ from fsm.records import (
     PathFault,
     SyncReport,
 )
-from fsm.types import PROBE_UNFIT_AFTER, Heartbeat, Judgement, NotReady, Probe, Session
+from fsm.types import PROBE_UNFIT_AFTER, Feature, Heartbeat, Impairment, Judgement, NotReady, Probe, Session
 
 UNSEEN = GatewayWitness()
+_PATH_MESSAGES = {
+    Impairment.PACKET_LOSS: "10% or more of the packets are lost",
+    Impairment.CONGESTION: "10% or more of the packets are lost to congestion",
+    Impairment.LARGE_PACKETS: "large packets are lost",
+    Impairment.NEW_CONNECTIONS: "new connections are blocked",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +105,8 @@ class GatewayView:
     """Those edges and the ones with an impaired path to it: a reason to move, once the hold-down time is over."""
     not_ready_codes: tuple[NotReady, ...] = ()
     """The code of each message in `not_ready`."""
+    impairment_codes: frozenset[str] = frozenset()
+    """Each `Impairment` or `Feature` behind `lacking`, whose wording depends on the agent's version."""
 
     def not_ready_because(self, code: NotReady, message: str) -> "GatewayView":
         """Return a copy that is not ready, with one more reason."""
@@ -108,12 +116,16 @@ class GatewayView:
 
 def lacking(seen: GatewayWitness) -> tuple[str, ...]:
     """Return a message for each impairment, such as packet loss, that an edge observes on a reachable gateway."""
+    return tuple(_PATH_MESSAGES[code] for code in _path_impairments(seen))
+
+
+def _path_impairments(seen: GatewayWitness) -> tuple[Impairment, ...]:
     if seen.lossy:
-        return ("10% or more of the packets are lost" + (" to congestion" if seen.congested else ""),)
+        return (Impairment.CONGESTION if seen.congested else Impairment.PACKET_LOSS,)
     if seen.probe == Probe.FAILING:
         return ()
-    found = {"large packets are lost": seen.full_size, "new connections are blocked": seen.new_connections}
-    return tuple(what for what, value in found.items() if value == Probe.FAILING)
+    found = {Impairment.LARGE_PACKETS: seen.full_size, Impairment.NEW_CONNECTIONS: seen.new_connections}
+    return tuple(code for code, value in found.items() if value == Probe.FAILING)
 
 
 def answers(seen: GatewayWitness) -> bool:
@@ -141,7 +153,7 @@ def judge(seen: GatewayWitness, heartbeat: str) -> Judgement:
         return Judgement.UNFIT
     if seen.probe == Probe.UNKNOWN:
         return Judgement.NONE
-    if lacking(seen):
+    if _path_impairments(seen):
         return Judgement.IMPAIRED
     return Judgement.HEALTHY if heartbeat == Heartbeat.FRESH else Judgement.SUSPECT
 
@@ -221,14 +233,23 @@ def _is_witness(name: str, group: EdgeGatewaySpec, world: World) -> bool:
     return not any(w.session == Session.DOWN or w.probe == Probe.FAILING for w in seen)
 
 
-def _kubernetes_impairments(name: str, group: EdgeGatewaySpec, world: World) -> tuple[str, ...]:
-    """Return what the gateway lacks as a Kubernetes node. A late heartbeat does not clear a fault that it reported."""
-    found = ("its Kubernetes Node is NotReady",) if name in group.nodes_not_ready else ()
+def _kubernetes_impairments(name: str, group: EdgeGatewaySpec, world: World) -> dict[str, str]:
+    """Return its faults as a Kubernetes node, message to code. A late heartbeat does not clear one that it reported."""
+    found: dict[str, str] = {}
+    if name in group.nodes_not_ready:
+        found["its Kubernetes Node is NotReady"] = Impairment.NODE_NOT_READY
     if group.pods is None:
         return found
     reports = {n: r.cluster for n in group.gateways if (r := world.node_reports.get(n)) and r.cluster is not None}
     witnesses = (other for other in reports if other != name and _is_witness(other, group, world))
-    return found + cluster.impairments(name, group.pods, reports, witnesses)
+    for text in cluster.impairments(name, group.pods, reports, witnesses):
+        found[text] = Impairment.NO_KUBE_PROXY if text == cluster.NO_KUBE_PROXY else Impairment.PODS_UNREACHABLE
+    return found
+
+
+def _reported_impairments(report: NodeReport | None) -> dict[str, str]:
+    """Return what a node agent reports, message to feature. Version 0.2.0 names none, but reports only on egress."""
+    return {text: report.lacking_features.get(text, Feature.EGRESS) for text in report.lacking} if report else {}
 
 
 def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView:
@@ -249,7 +270,7 @@ def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView
         judgement = Judgement.UNFIT
     disputing = () if judgement in (*IS_DOWN, Judgement.IMPAIRED) else seeing
     current = report if liveness.heartbeat is Heartbeat.FRESH else None
-    impairments = (current.lacking if current else ()) + _kubernetes_impairments(name, group, world)
+    impairments = _reported_impairments(current) | _kubernetes_impairments(name, group, world)
     if impairments and judgement is Judgement.HEALTHY:
         judgement = Judgement.IMPAIRED
     drain, cordon = world.drains.get(name), group.cordoned.get(name)
@@ -271,6 +292,7 @@ def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView
         and liveness.heartbeat is not Heartbeat.EXPIRED,
         suspect_s=liveness.age_s if judgement is Judgement.SUSPECT else 0.0,
         lacking=tuple(dict.fromkeys([*(what for w in seen for what in lacking(w)), *impairments])),
+        impairment_codes=frozenset(impairments.values()).union(*map(_path_impairments, seen)),
         down_at=down_at if len(down_at) < len(by_edge) else (),
         unreachable_from=tuple(edge for edge in disputing if by_edge[edge] in UNREACHABLE),
         failing_at=tuple(edge for edge in disputing if by_edge[edge] in (*UNREACHABLE, Judgement.IMPAIRED)),

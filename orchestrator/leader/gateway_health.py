@@ -40,7 +40,7 @@ class GatewayHealth:
         self._partial_since_s: dict[str, float] = {}
         self._failing_since_s: dict[str, float] = {}
         self._flap_since_s: dict[str, float] = {}
-        self._shared: dict[str, tuple[float, tuple[str, ...]]] = {}
+        self._shared: dict[str, tuple[float, frozenset[str]]] = {}
         """For each gateway, when it last had the same impairments as another while none was ready, and which."""
         self._rate_limit = Pace()
         self._usable: set[str] = set()
@@ -101,11 +101,11 @@ class GatewayHealth:
 
         When a shared fault ends, the probes notice that one by one, and a move would reset connections needlessly.
         """
-        impaired = {name: view.lacking for name, view in views.items() if view.judgement is Judgement.IMPAIRED}
+        impaired = {n: view.impairment_codes for n, view in views.items() if view.judgement is Judgement.IMPAIRED}
         self._shared = {name: shared for name, shared in self._shared.items() if shared[1] == impaired.get(name)}
         if not standby:
             counts = Counter(impaired.values())
-            self._shared |= {name: (now, lacking) for name, lacking in impaired.items() if counts[lacking] > 1}
+            self._shared |= {name: (now, codes) for name, codes in impaired.items() if counts[codes] > 1}
             return views
         waiting = (name for name, (at_s, _) in self._shared.items() if now - at_s < SHARED_FAULT_GRACE_MS / 1000)
         return views | {name: replace(views[name], judgement=Judgement.NONE) for name in waiting}

@@ -1,0 +1,52 @@
+"""A fault that all gateways share is recognised by its code, however their agents' versions word it."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import NodeReport
+from tests.leader.model import WEB
+from tests.leader.test_pool_health import moves, together
+
+RELEASED = "the fabric's router does not answer"
+REWORDED = "no reply from the fabric router"
+
+
+def impaired(gateway, text, feature):
+    """A node agent's report with one impairment. Version 0.2.0 names no feature."""
+    features = {} if feature is None else {text: feature}
+    return NodeReport(f"i-{gateway}", True, lacking=(text,), lacking_features=features)
+
+
+@pytest.mark.parametrize(
+    ("owner", "standby", "shared"),
+    [
+        ((RELEASED, "egress"), (REWORDED, "egress"), True),
+        ((RELEASED, None), (REWORDED, "egress"), True),
+        ((RELEASED, None), (RELEASED, None), True),
+        ((RELEASED, "egress"), (RELEASED, "conntrack-sync"), False),
+    ],
+    ids=["reworded", "0.2.0 and reworded", "0.2.0", "same words for another feature"],
+)
+async def test_the_owner_gets_time_to_recover_only_from_a_fault_in_the_same_feature(owner, standby, shared):
+    world, leader = await together(replace(WEB, locator="fc00:0:1::/48"))
+    before = moves(world)
+    world.lan["gw-a"], world.lan["gw-b"] = impaired("gw-a", *owner), impaired("gw-b", *standby)
+    await world.round(leader, ticks=8)
+    world.lan["gw-b"] = NodeReport("i-gw-b", True)
+    await world.round(leader, ticks=6)
+    assert moves(world) == (before if shared else [*before, "gw-a -> gw-b"])
+    await world.round(leader, ticks=40)
+    assert moves(world) == [*before, "gw-a -> gw-b"], "the grace period ends"
+
+
+async def test_an_agents_message_is_not_taken_for_a_fault_of_the_path():
+    world, leader = await together(WEB)
+    before = moves(world)
+    world.gateways["gw-a"].large = False
+    world.lan["gw-b"] = impaired("gw-b", "large packets are lost", "")
+    await world.round(leader, ticks=8)
+    assert moves(world) == before
+    world.lan["gw-b"] = NodeReport("i-gw-b", True)
+    await world.round(leader, ticks=6)
+    assert moves(world) == [*before, "gw-a -> gw-b"]
