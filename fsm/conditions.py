@@ -9,7 +9,7 @@ from fsm.conntrack_sync import sync_conditions
 from fsm.edge_numbers import incarnation_of, kept_state
 from fsm.evaluate import damped, wants_hold
 from fsm.local_traffic import drain_conditions, loses
-from fsm.pool_view import PoolView, all_edges_fresh, announced_still
+from fsm.pool_view import PoolView, all_edges_fresh, announced_still, fresh_edges
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord
 from fsm.redundancy import absent_on, lost_node, remember
 from fsm.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
@@ -139,8 +139,7 @@ def _sanitised(condition: Condition) -> Condition:
 
 def _not_announced(record: PoolRecord, view: PoolView) -> list[str]:
     """Return the edges with a fresh heartbeat that do not receive the pool's BGP announcement from its owner."""
-    fresh = (name for name, liveness in view.edges.items() if liveness.heartbeat is Heartbeat.FRESH)
-    reports = {name: view.edge_reports.get(name) for name in fresh}
+    reports = {name: view.edge_reports.get(name) for name in fresh_edges(view)}
     return [name for name, r in reports.items() if r is not None and record.owner not in r.announced_by]
 
 

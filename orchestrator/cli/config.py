@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from orchestrator.cli.environment import CliError, Exit
+from orchestrator.cli.environment import CliError, Exit, command_group
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Check a configuration file, or print an example.")
+app = command_group("Check a configuration file, or print an example.")
 
 
 class Role(enum.StrEnum):
@@ -32,25 +32,13 @@ RoleArgument = Annotated[
 
 def model_of(role: str) -> "type[BaseModel]":
     """Return the pydantic model that validates the configuration file of `role`, such as "edge-agent"."""
-    if role == Role.ORCHESTRATOR:
-        from orchestrator.config.orchestrator import OrchestratorConfig
+    from orchestrator.config.roles import MODELS
 
-        return OrchestratorConfig
-    if role == Role.EDGE_AGENT:
-        from orchestrator.config.edge_agent import EdgeAgentConfig
-
-        return EdgeAgentConfig
-    if role == Role.NODE_AGENT:
-        from orchestrator.config.node_agent import NodeAgentConfig
-
-        return NodeAgentConfig
     if role == Role.SITE:
         from orchestrator.site.description import Site
 
         return Site
-    from orchestrator.config.cli import CliConfig
-
-    return CliConfig
+    return MODELS.get(role, MODELS[Role.CLI])
 
 
 @app.command()

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
@@ -11,14 +11,10 @@ from orchestrator.cli.enrolment import enrol
 from orchestrator.cli.environment import CliError, Environment, Exit, environment
 
 if TYPE_CHECKING:
-    from orchestrator.config.edge_agent import EdgeAgentConfig
-    from orchestrator.config.node_agent import NodeAgentConfig
     from orchestrator.config.sections import Root
 
 CONFIG = "bgplb.config"
 """Key in `ctx.meta` under which an agent command passes its --config path to a subcommand."""
-
-Model = TypeVar("Model", bound="Root")
 
 
 def _file_option(name: str) -> typer.models.OptionInfo:
@@ -49,9 +45,7 @@ def orchestrator(
       bgplb orchestrator
       bgplb orchestrator --config ./orchestrator.yaml --manifests ./manifests
     """
-    from orchestrator.config.orchestrator import OrchestratorConfig
-
-    loaded = _load(environment(ctx), config, "orchestrator", OrchestratorConfig)
+    loaded = _load(environment(ctx), config, "orchestrator")
     if manifests is not None:
         loaded = loaded.model_copy(update={"manifests": manifests.absolute()})
     from orchestrator import wiring
@@ -75,7 +69,7 @@ def edge_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("
     if ctx.invoked_subcommand is not None:
         ctx.meta[CONFIG] = config  # not read yet: `cleanup --help` needs neither root nor a file
         return
-    loaded = _edge_config(environment(ctx), config)
+    loaded = _load(environment(ctx), config, "edge-agent")
     from orchestrator import wiring
 
     _run(wiring.run_edge_agent, loaded)
@@ -91,7 +85,7 @@ def cleanup_edge(ctx: typer.Context) -> None:
     Example:
       systemctl stop bgplb-edge-agent && bgplb edge-agent cleanup
     """
-    loaded = _edge_config(environment(ctx), ctx.meta[CONFIG])
+    loaded = _load(environment(ctx), ctx.meta[CONFIG], "edge-agent")
     from orchestrator import wiring
 
     _run(wiring.cleanup_edge, loaded)
@@ -113,7 +107,7 @@ def node_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("
     if ctx.invoked_subcommand is not None:
         ctx.meta[CONFIG] = config  # not read yet: `cleanup --help` needs neither root nor a file
         return
-    loaded = _node_config(environment(ctx), config)
+    loaded = _load(environment(ctx), config, "node-agent")
     from orchestrator import wiring
 
     _run(wiring.run_node_agent, loaded, (config or environment(ctx).etc / "node-agent.yaml").absolute())
@@ -129,7 +123,7 @@ def cleanup_node(ctx: typer.Context) -> None:
     Example:
       systemctl stop bgplb-node-agent && bgplb node-agent cleanup
     """
-    loaded = _node_config(environment(ctx), ctx.meta[CONFIG])
+    loaded = _load(environment(ctx), ctx.meta[CONFIG], "node-agent")
     from orchestrator import wiring
 
     _run(wiring.cleanup_node, loaded)
@@ -137,20 +131,6 @@ def cleanup_node(ctx: typer.Context) -> None:
 
 node_app.command("enrol")(enrol)
 node_app.add_typer(pod.app, name="pod")
-
-
-def _edge_config(env: Environment, path: Path | None) -> "EdgeAgentConfig":
-    from orchestrator.config.edge_agent import EdgeAgentConfig
-
-    _need_root(env, "edge-agent")
-    return _load(env, path, "edge-agent", EdgeAgentConfig)
-
-
-def _node_config(env: Environment, path: Path | None) -> "NodeAgentConfig":
-    from orchestrator.config.node_agent import NodeAgentConfig
-
-    _need_root(env, "node-agent")
-    return _load(env, path, "node-agent", NodeAgentConfig)
 
 
 def _run(daemon: Callable[..., int], config: "Root", *arguments: object) -> NoReturn:
@@ -168,19 +148,18 @@ def _run(daemon: Callable[..., int], config: "Root", *arguments: object) -> NoRe
     raise typer.Exit(code)
 
 
-def _need_root(env: Environment, command: str) -> None:
-    if not env.is_root():
-        text = f"{command} needs root: it creates interfaces, routes and rules; use sudo or its systemd unit"
+def _load(env: Environment, path: Path | None, role: str) -> "Root":
+    """Load a daemon's configuration. Raises CliError, also for an agent without root."""
+    if role != "orchestrator" and not env.is_root():
+        text = f"{role} needs root: it creates interfaces, routes and rules; use sudo or its systemd unit"
         raise CliError(Exit.PREREQUISITE, text)
-
-
-def _load(env: Environment, path: Path | None, role: str, model: type[Model]) -> Model:
     from orchestrator.config.files import load
     from orchestrator.config.problems import ConfigError
+    from orchestrator.config.roles import DAEMON_MODELS
 
     where = path if path is not None else env.etc / f"{role}.yaml"
     try:
-        return load(where, model)
+        return load(where, DAEMON_MODELS[role])
     except ConfigError as error:
         hint = "" if where.exists() else f"\n'bgplb config example {role}' prints a template"
         raise CliError(Exit.BAD_INPUT, f"{error}{hint}") from error

@@ -1,20 +1,23 @@
 """`bgplb doctor`: diagnose this host, its daemons and the cluster."""
 
+import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from dataplane.host import atomic_file
 from orchestrator.cli.environment import CliError, Environment, Exit, environment
-from orchestrator.cli.output import Format, mark, structured
-
-if TYPE_CHECKING:
-    from orchestrator.config.orchestrator import Kubernetes
-    from orchestrator.config.sections import Root
-    from orchestrator.doctor.finding import Finding
+from orchestrator.cli.output import Format, OutputOption, mark, structured
+from orchestrator.client.history import WHOLE_HISTORY, history_now
+from orchestrator.client.status import status_now
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
+from orchestrator.config.sections import Agent, Root
+from orchestrator.doctor.finding import Finding, Word, fail, skipped
 
 COLOURS = {"ok": "green", "skipped": "dim", "warn": "yellow", "FAIL": "bold red"}
 
@@ -36,9 +39,7 @@ def doctor(
         Path | None,
         typer.Option("--bundle", metavar="FILE", help="Write a support bundle (.tar.gz)."),
     ] = None,
-    output: Annotated[
-        Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")
-    ] = Format.TABLE,
+    output: OutputOption = Format.TABLE,
 ) -> None:
     """Check this host and suggest a fix for each failure. Exit code 1 if a check fails.
 
@@ -77,16 +78,14 @@ def doctor(
         raise typer.Exit(Exit.CHECK_FAILED)
 
 
-def look(env: Environment, kubeconfig: Path | None, *, everywhere: bool, aloud: bool) -> "list[Finding]":
+def look(env: Environment, kubeconfig: Path | None, *, everywhere: bool, aloud: bool) -> list[Finding]:
     """Run the checks of `bgplb doctor` and return their findings.
 
     With `everywhere`, the site's other hosts are checked too. With `aloud`, each finding is printed as it arrives.
     """
-    import asyncio
-
     found: list[Finding] = []
 
-    def collect(part: "Iterable[Finding]") -> None:
+    def collect(part: Iterable[Finding]) -> None:
         for finding in (each for each in part if each not in found):  # several files can have the same problem
             found.append(finding)
             if aloud:
@@ -102,9 +101,7 @@ def look(env: Environment, kubeconfig: Path | None, *, everywhere: bool, aloud: 
     return found
 
 
-def _check_all_hosts(env: Environment) -> "Iterable[Finding]":
-    from orchestrator.client.status import status_now
-    from orchestrator.doctor.finding import skipped
+def _check_all_hosts(env: Environment) -> Iterable[Finding]:
     from orchestrator.doctor.members import check_others
 
     try:
@@ -119,11 +116,7 @@ def _check_all_hosts(env: Environment) -> "Iterable[Finding]":
 
 def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
     """Write the support bundle. An item that cannot be collected is replaced by its error message."""
-    import asyncio
 
-    from dataplane.host import atomic_file
-    from orchestrator.client.history import WHOLE_HISTORY, history_now
-    from orchestrator.client.status import status_now
     from orchestrator.daemon.process import VERSION
     from orchestrator.doctor import bundle, files
 
@@ -151,15 +144,12 @@ def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
     print(f"{path} has {len(packed)} files; check it before you send it", file=sys.stderr)
 
 
-async def _run_checks(env: Environment, kubeconfig: Path | None) -> "AsyncIterator[Iterable[Finding]]":
+async def _run_checks(env: Environment, kubeconfig: Path | None) -> AsyncIterator[Iterable[Finding]]:
     """Run the checks of this host, etcd, the daemons and Kubernetes, and yield the findings of each.
 
     They run in dependency order, so that root causes come first.
     """
-    from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
-    from orchestrator.config.sections import Root
     from orchestrator.doctor import conflicts, etcd_exposure, files, host, network, store
-    from orchestrator.doctor.finding import Word, fail
 
     configurations, findings = files.read_configurations(env.etc)
     if not findings and kubeconfig is None:
@@ -194,9 +184,7 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> "AsyncIterat
         yield await _check_cluster(env, kubeconfig, cluster or Kubernetes())
 
 
-async def _check_daemon(role: str, config: "Root") -> "AsyncIterator[Iterable[Finding]]":
-    from orchestrator.config.node_agent import NodeAgentConfig
-    from orchestrator.config.sections import Agent
+async def _check_daemon(role: str, config: Root) -> AsyncIterator[Iterable[Finding]]:
     from orchestrator.doctor import conflicts, daemons, host, network
     from orchestrator.doctor.notifications import check_notifications
 
@@ -215,9 +203,7 @@ async def _check_daemon(role: str, config: "Root") -> "AsyncIterator[Iterable[Fi
         yield await check_notifications(config)
 
 
-async def _check_cluster(env: Environment, kubeconfig: Path | None, settings: "Kubernetes") -> "Iterable[Finding]":
-    from orchestrator.doctor.finding import fail
-
+async def _check_cluster(env: Environment, kubeconfig: Path | None, settings: Kubernetes) -> Iterable[Finding]:
     try:
         from orchestrator.doctor.cluster import check_cluster
         from orchestrator.kube.client import Api

@@ -1,6 +1,7 @@
 """Waits for a gateway's drain, and prints its progress."""
 
 import sys
+from functools import partial
 from pathlib import Path
 
 from orchestrator.client.drain_progress import wait_until_empty
@@ -14,10 +15,7 @@ def await_empty(env: Environment, config: Path | None, gateway: str, timeout_s: 
     """Wait until a drained gateway carries no pool. Raises BgplbError on timeout."""
 
     async def empty(store: Store, cli: CliConfig) -> None:
-        await wait_until_empty(env, store, Keys(cli.etcd.prefix), gateway, timeout_s, _progress)
+        progress = partial(print, file=sys.stderr, flush=True)
+        await wait_until_empty(env, store, Keys(cli.etcd.prefix), gateway, timeout_s, progress)
 
     with_store(env, config, empty)
-
-
-def _progress(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)

@@ -1,24 +1,31 @@
 """`bgplb egress`: show egress policies, reassign one, or forget a decommissioned compute node."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
-from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment, with_store
-from orchestrator.cli.output import Format, structured, table
-from orchestrator.client.requests import ask_leader
-from orchestrator.status.history import day
-
-if TYPE_CHECKING:
-    from orchestrator.config.cli import CliConfig
-    from orchestrator.store.port import Store
-
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Show how tenants reach the internet, or give them another NetworkGateway.",
+from orchestrator.cli.environment import (
+    CliError,
+    ConfigOption,
+    Environment,
+    Exit,
+    command_group,
+    environment,
+    with_store,
 )
+from orchestrator.cli.output import Format, structured, table
+from orchestrator.cli.pool import ReasonOption
+from orchestrator.client.requests import ask_leader
+from orchestrator.client.sources import read_keys
+from orchestrator.config.cli import CliConfig
+from orchestrator.status.egress import leaving, node_prefixes
+from orchestrator.status.history import day
+from orchestrator.status.records import Reader
+from orchestrator.store.keys import Keys
+from orchestrator.store.port import Store
+
+app = command_group("Show how tenants reach the internet, or give them another NetworkGateway.")
 
 
 @app.command()
@@ -49,7 +56,7 @@ def reassign(
     ctx: typer.Context,
     policy: Annotated[str, typer.Argument(metavar="NAMESPACE/NAME", help="The policy.")],
     to: Annotated[str, typer.Option("--to", metavar="NETWORKGATEWAY", help="The new NetworkGateway.")],
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")],
+    reason: ReasonOption,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show which connections would break.")] = False,
     config: ConfigOption = None,
 ) -> None:
@@ -76,7 +83,7 @@ def reassign(
 def forget(
     ctx: typer.Context,
     node: Annotated[str, typer.Argument(metavar="NODE", help="The compute node.")],
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")],
+    reason: ReasonOption,
     config: ConfigOption = None,
 ) -> None:
     """Stop waiting for a decommissioned compute node, and free its inner addresses.
@@ -88,7 +95,7 @@ def forget(
     Example:
       bgplb egress forget node-7 --reason "decommissioned"
     """
-    print(ask_leader(environment(ctx), config, "egress-forget", node, reason, None))
+    print(ask_leader(environment(ctx), config, "egress-forget", node, reason))
 
 
 def _show_impact(env: Environment, config: Path | None, policy: str, to: str) -> None:
@@ -127,17 +134,10 @@ def _show(found: list[dict[str, Any]], columns: str, empty: str) -> None:
 
 
 def _read(env: Environment, config: Path | None) -> dict[str, Any]:
-    async def read(store: "Store", cli: "CliConfig") -> dict[str, Any]:
-        from orchestrator.status.egress import leaving, node_prefixes
-        from orchestrator.status.records import Reader
-        from orchestrator.store.keys import Keys
-
+    async def read(store: Store, cli: CliConfig) -> dict[str, Any]:
         keys = Keys(cli.etcd.prefix)
-        prefixes = (keys.specs_prefix, keys.machines_prefix, *node_prefixes(keys))
-        below = [(await store.list(prefix)).items for prefix in prefixes]
-        reader = Reader({kv.key: kv for items in below for kv in items}, keys)
+        reader = Reader(await read_keys(store, keys.specs_prefix, keys.machines_prefix, *node_prefixes(keys)), keys)
         found = leaving(reader)
         return found | ({"problems": reader.problems} if reader.problems else {})
 
-    found: dict[str, Any] = with_store(env, config, read)
-    return found
+    return with_store(env, config, read)

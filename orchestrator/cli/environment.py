@@ -5,41 +5,30 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.client.environment import (
-    DEFAULT_FILES,
-    ETC,
-    RUN,
-    Environment,
-    T,
-    ask_socket,
-    cli_config,
-    default_file,
-    open_etcd,
-    silence_grpc,
-    with_store,
-)
+from orchestrator.client.environment import DEFAULT_FILES, ETC, Environment, cli_config, silence_grpc, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 
 __all__ = [
     "DEFAULT_FILES",
     "ETC",
-    "RUN",
     "CliError",
     "ConfigOption",
     "Environment",
     "Exit",
     "SocketOption",
-    "T",
-    "ask_socket",
     "cli_config",
-    "default_file",
+    "command_group",
     "environment",
-    "open_etcd",
     "silence_grpc",
     "with_store",
 ]
 CliError = BgplbError
 Exit = ExitCode
+
+
+def command_group(description: str) -> typer.Typer:
+    """Return a group of subcommands that prints its help if none is given."""
+    return typer.Typer(no_args_is_help=True, rich_markup_mode=None, help=description)
 
 
 def environment(ctx: typer.Context) -> Environment:

@@ -2,10 +2,14 @@
 
 import enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from fsm import diagram
+from fsm.policy.table import POLICY
+from fsm.pool import POOL
+from fsm.table import Table
 from orchestrator.cli import egress
 from orchestrator.cli.environment import (
     CliError,
@@ -13,21 +17,16 @@ from orchestrator.cli.environment import (
     Environment,
     Exit,
     SocketOption,
+    command_group,
     environment,
 )
 from orchestrator.cli.output import age, edge_texts, structured, table
 from orchestrator.client.history import WHOLE_HISTORY, history_now
 from orchestrator.client.sources import require_readable
+from orchestrator.status.egress_history import merged
 from orchestrator.status.history import order, told
 
-if TYPE_CHECKING:
-    from fsm.table import Table
-
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Show the state machines of pools and egress policies, their history, and their tables.",
-)
+app = command_group("Show the state machines of pools and egress policies, their history, and their tables.")
 
 
 class MachineKind(enum.StrEnum):
@@ -113,8 +112,6 @@ def read_policy(
 
     The policy's history has its last `newest` transitions, including those caused by failovers of its pool.
     """
-    from orchestrator.status.egress_history import merged
-
     found = history_now(env, WHOLE_HISTORY if newest else 0, None, config, socket)
     if "machine" in found:
         raise CliError(Exit.UNREACHABLE, "an agent does not know the state of policies; ask etcd or an orchestrator")
@@ -153,21 +150,14 @@ def show_table(
       bgplb fsm table | less
       bgplb fsm table --kind egress-policy
     """
-    from fsm.diagram import markdown_table
-
-    print(markdown_table(_table(kind)), end="")
+    print(diagram.markdown_table(_table(kind)), end="")
 
 
-def _table(kind: MachineKind) -> "Table[Any]":
-    from fsm.policy.table import POLICY
-    from fsm.pool import POOL
-
+def _table(kind: MachineKind) -> Table[Any]:
     return POOL if kind is MachineKind.POOL else POLICY
 
 
 def _draw(output: DumpFormat, kind: MachineKind, machines: list[dict[str, Any]]) -> None:
-    from fsm import diagram
-
     states = {machine["state"] for machine in machines} & set(_table(kind).states)
     draw = diagram.mermaid if output is DumpFormat.MERMAID else diagram.dot
     print(draw(_table(kind), states), end="")

@@ -5,16 +5,12 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.drain_progress import await_empty
-from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.gateway_remove import remove
 from orchestrator.cli.pool import ReasonOption
 from orchestrator.client.requests import ask_leader
 
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Take a gateway out of service for maintenance, or remove it.",
-)
+app = command_group("Take a gateway out of service for maintenance, or remove it.")
 
 Gateway = Annotated[str, typer.Argument(metavar="GATEWAY", help="Name of the gateway.")]
 

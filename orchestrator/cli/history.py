@@ -5,14 +5,16 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from pydantic import ValidationError
 
 from orchestrator.cli.egress import show_history
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
 from orchestrator.cli.fsm import read_policy
-from orchestrator.cli.output import Format, structured, table
-from orchestrator.cli.status import OutputOption
+from orchestrator.cli.output import Format, OutputOption, structured, table
 from orchestrator.client.history import WHOLE_HISTORY, whole_history
 from orchestrator.client.status import status_now
+from orchestrator.config.problems import problems_of
+from orchestrator.status import history_check
 from orchestrator.status.history import day, summaries
 from orchestrator.status.units import duration
 
@@ -120,11 +122,6 @@ def check(
       bgplb history check --live
       bgplb fsm dump -o json --history 200 > case.json && bgplb history check case.json
     """
-    from pydantic import ValidationError
-
-    from orchestrator.config.problems import problems_of
-    from orchestrator.status import history_check
-
     if live == (file is not None):
         raise typer.BadParameter("give either a FILE or --live")
     dump, where = (whole_history(environment(ctx), config), "etcd") if file is None else (_parsed(file), str(file))

@@ -6,39 +6,44 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import Annotated, TypeVar
 
 import typer
 
 from fsm.listing import few
+from fsm.policy.table import PolicyState
+from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolSpec
+from fsm.wording import shown
 from orchestrator.cli.environment import (
-    DEFAULT_FILES,
     CliError,
     ConfigOption,
     Environment,
     Exit,
+    command_group,
     environment,
     with_store,
 )
+from orchestrator.client.environment import default_file
 from orchestrator.client.requests import ask_leader
-
-if TYPE_CHECKING:
-    from fsm.records import Identity, PoolSpec
-    from orchestrator.config.cli import CliConfig
-    from orchestrator.intent.loader import Intent
-    from orchestrator.store.cache import Stated
-    from orchestrator.store.port import Store
+from orchestrator.config.cli import CliConfig
+from orchestrator.config.problems import capped
+from orchestrator.config.yaml_text import escaped
+from orchestrator.intent.folder import read_now
+from orchestrator.intent.limits import MAX_FILE_BYTES
+from orchestrator.intent.loader import Intent, read_single
+from orchestrator.intent.session_addresses import conflicts
+from orchestrator.intent.skipped import RETAINED
+from orchestrator.store import keys
+from orchestrator.store.cache import Stated
+from orchestrator.store.port import Store
+from orchestrator.store.records import decode
 
 T = TypeVar("T")
 ACCEPT_TIMEOUT_S = 10.0
 POLL_S = 0.2
 STDIN = Path("-")
 
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Check manifests (YAML or JSON), or wait until a folder of them is in force.",
-)
+app = command_group("Check manifests (YAML or JSON), or wait until a folder of them is in force.")
 
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="The folder.")]
 
@@ -88,8 +93,6 @@ def check(
       bgplb manifests check pool.yaml
       bgplb config example manifests | bgplb manifests check -
     """
-    from orchestrator.config.yaml_text import escaped
-
     whole = directory != STDIN and os.path.isdir(directory)  # noqa: PTH112 - Path.is_dir raises if access is denied
     name = "standard input" if directory == STDIN else escaped(str(directory))
     env, intent = environment(ctx), _read(directory) if whole else _read_file(directory, name)
@@ -100,12 +103,12 @@ def check(
         escaped(f"{'/'.join(who)} is not applied, because {file} is skipped")
         for who, file in sorted(intent.retained().items())
     ]
-    if strict and unapplied:
-        raise CliError(Exit.BAD_INPUT, "\n".join(unapplied))
+    if strict:
+        _refuse(unapplied)
     for line in unapplied:
         print(f"warning: {line}", file=sys.stderr)
     difference, unreachable = None, None
-    if config is not None or any((env.etc / name).is_file() for name in DEFAULT_FILES):
+    if config is not None or default_file(env) is not None:
         try:
             difference = with_store(env, config, lambda store, cli: compare(store, cli, intent))
         except CliError as error:
@@ -153,31 +156,22 @@ def apply(
     if left.retained:
         raise CliError(Exit.REFUSED, "\n".join(left.retained))
     if left.new or left.changed:
-        names_left = few((*left.new, *left.changed))
-        text = (
-            f"not accepted within 10 s: {names_left}; is a leader running, and is {directory} the folder that it reads?"
-        )
+        names = few((*left.new, *left.changed))
+        text = f"not accepted within 10 s: {names}; is a leader running, and is {directory} the folder that it reads?"
         raise CliError(Exit.TIMED_OUT, text)
     if left.missing:
-        names_left = few(left.missing)
+        names = few(left.missing)
         if prune:
-            raise CliError(
-                Exit.TIMED_OUT, f"not deleted within 10 s: {names_left}; does the leader's folder hold them?"
-            )
-        raise CliError(Exit.REFUSED, f"in force and not in {directory}: {names_left}; delete them with --prune")
+            raise CliError(Exit.TIMED_OUT, f"not deleted within 10 s: {names}; does the leader's folder hold them?")
+        raise CliError(Exit.REFUSED, f"in force and not in {directory}: {names}; delete them with --prune")
     print("accepted")
 
 
-def _read(directory: Path) -> "Intent":
-    from orchestrator.intent.folder import read_now
-
+def _read(directory: Path) -> Intent:
     return _valid(read_now(directory))
 
 
-def _read_file(path: Path, name: str) -> "Intent":
-    from orchestrator.intent.limits import MAX_FILE_BYTES
-    from orchestrator.intent.loader import read_single
-
+def _read_file(path: Path, name: str) -> Intent:
     try:
         with nullcontext(sys.stdin.buffer) if path == STDIN else path.open("rb") as stream:
             data = stream.read(MAX_FILE_BYTES + 1)
@@ -186,7 +180,7 @@ def _read_file(path: Path, name: str) -> "Intent":
     return _valid(read_single(name, data))
 
 
-def _valid(intent: "Intent") -> "Intent":
+def _valid(intent: Intent) -> Intent:
     """Print the manifest loader's non-fatal warnings and return the parsed manifests. Raises CliError if invalid."""
     for note in intent.notes:
         print(f"note: {note}", flush=True)
@@ -195,13 +189,8 @@ def _valid(intent: "Intent") -> "Intent":
     return intent
 
 
-def _conflicts(
-    intent: "Intent", stored: Mapping[str, "PoolSpec"], identities: Collection["Identity"]
-) -> tuple[str, ...]:
+def _conflicts(intent: Intent, stored: Mapping[str, PoolSpec], identities: Collection[Identity]) -> tuple[str, ...]:
     """Return an error for each session address of the manifests that is in use. `stored` are the pools in force."""
-    from orchestrator.config.problems import capped
-    from orchestrator.intent.session_addresses import conflicts
-
     stated = {pool.name: pool for pool in intent.pools}
     found = conflicts({**stored, **stated}.values(), intent.edge_gateways, stored, identities)
     problems = [each.problem(intent.origins.get(("EIPPool", each.pool), "")) for each in found if each.pool in stated]
@@ -213,15 +202,8 @@ def _refuse(errors: Collection[str]) -> None:
         raise CliError(Exit.BAD_INPUT, "\n".join(errors))
 
 
-async def compare(store: "Store", cli: "CliConfig", intent: "Intent") -> Difference:
+async def compare(store: Store, cli: CliConfig, intent: Intent) -> Difference:
     """Return how the parsed manifests (`intent`) differ from the specs in etcd. Deleted specs count as absent."""
-    from fsm.policy.table import PolicyState
-    from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolSpec
-    from orchestrator.config.yaml_text import escaped
-    from orchestrator.intent.skipped import RETAINED
-    from orchestrator.store import keys
-    from orchestrator.store.records import decode
-
     prefix = keys.Keys(cli.etcd.prefix).specs_prefix
     stored = {kv.key.removeprefix(prefix): kv for kv in (await store.list(prefix)).items}
 
@@ -266,8 +248,6 @@ async def compare(store: "Store", cli: "CliConfig", intent: "Intent") -> Differe
 
 def _fields(before: object, after: object) -> tuple[str, ...]:
     """Return a `field: old -> new` line for each field that differs between two versions of a spec."""
-    from fsm.wording import shown
-
     there, wanted = asdict(before), asdict(after)  # type: ignore[call-overload]
     return tuple(
         f"{name}: {shown(str(there[name]), 60)} -> {shown(str(value), 60)}"
@@ -276,7 +256,7 @@ def _fields(before: object, after: object) -> tuple[str, ...]:
     )
 
 
-async def _wait(env: Environment, store: "Store", cli: "CliConfig", intent: "Intent", *, pruned: bool) -> Difference:
+async def _wait(env: Environment, store: Store, cli: CliConfig, intent: Intent, *, pruned: bool) -> Difference:
     """Poll until the specs in etcd match the manifests or ACCEPT_TIMEOUT_S passes, and return what still differs."""
     until = env.clock.now() + ACCEPT_TIMEOUT_S
     while True:

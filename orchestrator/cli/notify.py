@@ -1,24 +1,26 @@
 """`bgplb notify`: manage the receivers of notifications. No output or error shows a URL."""
 
+import asyncio
 import re
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from dataclasses import asdict
+from typing import Annotated, Any
+from uuid import uuid4
 
 import typer
 
-from orchestrator.cli.environment import CliError, Exit, environment
+from orchestrator.cli.environment import CliError, Exit, command_group, environment
 from orchestrator.cli.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
-from orchestrator.cli.output import Format, structured, table
+from orchestrator.cli.output import Format, OutputOption, structured, table
+from orchestrator.config.sections import DNS_LABEL, NAME_RULE
+from orchestrator.notify.events import trial
+from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, is_http
+from orchestrator.notify.receivers import FILE, MAX_RECEIVERS, MAX_URL, URL_RULE, Receiver, is_url, scheme_of
+from orchestrator.site import receivers
 
-if TYPE_CHECKING:
-    from orchestrator.notify.jobs import Job, Result
-    from orchestrator.notify.receivers import Receiver
-
-app = typer.Typer(
-    rich_markup_mode=None,
-    no_args_is_help=True,
-    help="""Get a message when the status or a pool's owner changes: by mail, ntfy, Slack, Telegram or a webhook.
+app = command_group(
+    """Get a message when the status or a pool's owner changes: by mail, ntfy, Slack, Telegram or a webhook.
 
     Run these commands on the server. They change notifications.yaml beside the orchestrator's configuration, and apply
     at once.
@@ -27,7 +29,7 @@ app = typer.Typer(
     Examples:
       bgplb notify add ntfys://ntfy.example.net/bgplb
       bgplb notify test
-    """,
+    """
 )
 IN_KUBERNETES = "put notifications.yaml into a Secret, and name it in the chart's value notificationsSecret"
 NOT_RUNNING = "the orchestrator is not running"
@@ -66,10 +68,6 @@ def add(
       bgplb notify add --heartbeat https://monitor.example.net/ping/TOKEN
       bgplb notify add - < url.txt
     """
-    from orchestrator.config.sections import DNS_LABEL, NAME_RULE
-    from orchestrator.notify.receivers import FILE, MAX_RECEIVERS, Receiver
-    from orchestrator.site import receivers
-
     if interval is not None and not heartbeat:
         raise typer.BadParameter("--interval needs --heartbeat")
     if name is not None and not re.fullmatch(DNS_LABEL, name):
@@ -102,8 +100,6 @@ def add(
 
 
 def _read_url() -> str:
-    from orchestrator.notify.receivers import MAX_URL
-
     if sys.stdin.isatty():
         return str(typer.prompt("URL", hide_input=True, err=True)).strip()
     return sys.stdin.buffer.read(2 * MAX_URL).decode(errors="replace").strip()
@@ -111,9 +107,6 @@ def _read_url() -> str:
 
 def _service(url: str, interval_s: int | None) -> str:
     """Return the name of the service that `url` belongs to, without contacting it. Raises CliError."""
-    from orchestrator.notify.jobs import Job, is_http
-    from orchestrator.notify.receivers import URL_RULE, is_url
-
     if not is_url(url):
         raise CliError(Exit.BAD_INPUT, f"the URL must be {URL_RULE}; 'bgplb notify add --help' has examples")
     if interval_s is not None:
@@ -126,13 +119,11 @@ def _service(url: str, interval_s: int | None) -> str:
     return result.service
 
 
-def _run(jobs: "Sequence[Job]") -> "list[Result]":
-    import asyncio
+def _run(jobs: Sequence[Job]) -> list[Result]:
 
-    from orchestrator.notify.jobs import TIMEOUT_S
     from orchestrator.wiring.sender_process import run_jobs
 
-    async def collect() -> "list[Result]":
+    async def collect() -> list[Result]:
         return [result async for result in run_jobs(jobs, TIMEOUT_S)]
 
     return asyncio.run(collect())
@@ -151,9 +142,7 @@ def _check_applied(local: LocalOrchestrator) -> None:
 @app.command("list")
 def list_receivers(
     ctx: typer.Context,
-    output: Annotated[
-        Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")
-    ] = Format.TABLE,
+    output: OutputOption = Format.TABLE,
     config: OrchestratorOption = None,
 ) -> None:
     """List the receivers, with their last delivery and any error. URLs are hidden.
@@ -162,9 +151,6 @@ def list_receivers(
     Example:
       bgplb notify list
     """
-    from orchestrator.notify.receivers import FILE, scheme_of
-    from orchestrator.site import receivers
-
     with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
         present, report = receivers.read(local.folder / FILE), local.ask({"cmd": "notify"})
     problem = NOT_RUNNING if report is None else report["problem"]
@@ -201,13 +187,8 @@ def test(
       bgplb notify test
       bgplb notify test ntfys
     """
-    from dataclasses import asdict
-    from uuid import uuid4
 
-    from orchestrator.notify.events import trial
     from orchestrator.notify.notifier import trial_jobs
-    from orchestrator.notify.receivers import FILE
-    from orchestrator.site import receivers
 
     env = environment(ctx)
     with local_orchestrator(env, config, IN_KUBERNETES) as local:
@@ -238,9 +219,6 @@ def remove(
     Example:
       bgplb notify remove ntfys
     """
-    from orchestrator.notify.receivers import FILE
-    from orchestrator.site import receivers
-
     with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
         with local.locked():
             present = receivers.read(local.folder / FILE)
@@ -250,7 +228,7 @@ def remove(
         _check_applied(local)
 
 
-def _select(present: "Sequence[Receiver]", name: str | None) -> "list[Receiver]":
+def _select(present: Sequence[Receiver], name: str | None) -> list[Receiver]:
     """Return the receiver `name`, or all. Raises CliError, without repeating `name`, which may be a mistyped URL."""
     if not present:
         raise CliError(Exit.NOT_FOUND, "there are no receivers; add one with 'bgplb notify add URL'")

@@ -4,10 +4,11 @@ import enum
 import json
 import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 
+from fsm.wording import shown
 from orchestrator.status.document import RouteStatus
 from orchestrator.status.units import duration
 
@@ -19,6 +20,9 @@ class Format(enum.StrEnum):
     JSON = "json"
     YAML = "yaml"
     WIDE = "wide"
+
+
+OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")]
 
 
 def structured(data: Any, format_: str) -> bool:
@@ -112,8 +116,6 @@ LONGEST = 1000
 
 def mark(word: str, colour: str, text: str, cure: str) -> None:
     """Print a doctor finding with its fix (`cure`) below it. Both texts are untrusted and are sanitised."""
-    from fsm.wording import shown
-
     text, cure = shown(text, LONGEST), shown(cure, LONGEST)
     print(paint(f"{word:<8}", colour) + text)
     if cure:

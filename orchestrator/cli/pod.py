@@ -8,13 +8,9 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.enrolment import KubeconfigOption
-from orchestrator.cli.environment import CliError, Exit, environment
+from orchestrator.cli.environment import CliError, Exit, command_group, environment
 
-app = typer.Typer(
-    rich_markup_mode=None,
-    no_args_is_help=True,
-    help="Commands that the Helm chart runs in gateway pods.\n\n\b\nExample:\n  bgplb node-agent pod bird",
-)
+app = command_group("Commands that the Helm chart runs in gateway pods.\n\n\b\nExample:\n  bgplb node-agent pod bird")
 
 HostOption = Annotated[Path, typer.Option("--host", metavar="DIR", help="Folder under which the node's files are.")]
 NamespaceOption = Annotated[str, typer.Option("--namespace", metavar="NAME", help="Namespace of the gateway pods.")]

@@ -11,17 +11,16 @@ from orchestrator.cli.environment import (
     Environment,
     Exit,
     SocketOption,
-    ask_socket,
+    command_group,
     environment,
 )
 from orchestrator.cli.output import Format, structured, table
+from orchestrator.client.environment import ask_socket
 from orchestrator.client.requests import ask_leader
 
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Move a pool to another gateway without packet loss, pause its failover, or list its addresses.\n\n"
-    "Every request needs a reason; 'bgplb history' shows it.",
+app = command_group(
+    "Move a pool to another gateway without packet loss, pause its failover, or list its addresses.\n\n"
+    "Every request needs a reason; 'bgplb history' shows it."
 )
 
 Pool = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool.")]
@@ -48,7 +47,7 @@ def drain(
       bgplb pool drain external-ip-pool-1 --reason "kernel update on gw-a"
       bgplb pool drain external-ip-pool-1 --to gw-b --reason "kernel update on gw-a"
     """
-    _ask(ctx, config, "drain", pool, reason, to)
+    print(ask_leader(environment(ctx), config, "drain", pool, reason, to))
 
 
 @app.command()
@@ -65,7 +64,7 @@ def move(
     Example:
       bgplb pool move external-ip-pool-1 --to gw-b --reason "gw-b has the bigger link"
     """
-    _ask(ctx, config, "move", pool, reason, to)
+    print(ask_leader(environment(ctx), config, "move", pool, reason, to))
 
 
 @app.command()
@@ -78,7 +77,7 @@ def hold(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: ConfigOpt
     Example:
       bgplb pool hold external-ip-pool-1 --reason "fibre work until noon"
     """
-    _ask(ctx, config, "hold", pool, reason, None)
+    print(ask_leader(environment(ctx), config, "hold", pool, reason))
 
 
 @app.command()
@@ -89,7 +88,7 @@ def release(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: Config
     Example:
       bgplb pool release external-ip-pool-1 --reason "fibre work done"
     """
-    _ask(ctx, config, "release", pool, reason, None)
+    print(ask_leader(environment(ctx), config, "release", pool, reason))
 
 
 @app.command()
@@ -103,7 +102,7 @@ def accept(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: ConfigO
     Example:
       bgplb pool accept expose-tcp-443 --reason "nginx runs only on gw-a now"
     """
-    _ask(ctx, config, "accept", pool, reason, None)
+    print(ask_leader(environment(ctx), config, "accept", pool, reason))
 
 
 @app.command()
@@ -144,7 +143,3 @@ def _ask_orchestrator(env: Environment, socket: Path | None, request: dict[str, 
         except CliError as error:
             refusal = error
     raise refusal
-
-
-def _ask(ctx: typer.Context, config: Path | None, verb: str, pool: str, reason: str, target: str | None) -> None:
-    print(ask_leader(environment(ctx), config, verb, pool, reason, target))

@@ -9,6 +9,7 @@ import typer
 
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, SocketOption, environment
 from orchestrator.cli.output import Format, structured
+from orchestrator.cli.output import OutputOption as OutputOption
 from orchestrator.client.status import status_now
 from orchestrator.status.document import Status
 from orchestrator.status.verdict import Word
@@ -17,8 +18,6 @@ AGAIN_S = 1.0
 """Polling interval of --watch and --wait."""
 ANEW = "\x1b[H\x1b[2J"
 """ANSI sequence that clears the screen and moves the cursor home."""
-
-OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")]
 
 
 def status(

@@ -2,21 +2,13 @@
 
 import platform
 import sys
-from typing import Annotated
 
-import typer
-
-from orchestrator.cli.output import Format, structured
+from orchestrator.cli.output import Format, OutputOption, structured
+from orchestrator.version import build_version
 
 
-def version(
-    output: Annotated[
-        Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")
-    ] = Format.TABLE,
-) -> None:
+def version(output: OutputOption = Format.TABLE) -> None:
     """Print the version of bgplb, of Python and of the kernel."""
-    from orchestrator.version import build_version
-
     found = {
         "schema": 1,
         "bgplb": build_version(),

@@ -3,6 +3,7 @@
 import os
 import pwd
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -97,15 +98,11 @@ def cli_config(env: Environment, path: Path | None) -> "CliConfig":
     try:
         return load(path, CliConfig)
     except ConfigError as error:
-        from orchestrator.config.edge_agent import EdgeAgentConfig
-        from orchestrator.config.node_agent import NodeAgentConfig
-        from orchestrator.config.orchestrator import OrchestratorConfig
+        from orchestrator.config.roles import DAEMON_MODELS
 
-        for model in (OrchestratorConfig, EdgeAgentConfig, NodeAgentConfig):
-            try:
+        for model in DAEMON_MODELS.values():
+            with suppress(ConfigError):
                 return CliConfig(etcd=load(path, model).etcd)
-            except ConfigError:
-                continue
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
 
 

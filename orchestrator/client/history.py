@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.sources import look
+from orchestrator.client.sources import look, read_keys
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
@@ -47,17 +47,14 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | 
     for key in list(items) if history else ():
         parsed = keys.parse(key)
         if isinstance(parsed, MachinePlace) and pool in (None, parsed.name):
-            entries = await store.list(keys.history_prefix(parsed.type, parsed.name))
-            items |= {kv.key: kv for kv in entries.items}
-    for prefix in (keys.specs_prefix, *([keys.requests_prefix] if history else [])):
-        items |= {kv.key: kv for kv in (await store.list(prefix)).items}
+            items |= await read_keys(store, keys.history_prefix(parsed.type, parsed.name))
+    items |= await read_keys(store, keys.specs_prefix, *([keys.requests_prefix] if history else []))
     if any(key.startswith(f"{keys.specs_prefix}{EGRESS_POLICY_KIND}/") for key in items):
-        for prefix in node_prefixes(keys):
-            items |= {kv.key: kv for kv in (await store.list(prefix)).items}
+        items |= await read_keys(store, *node_prefixes(keys))
     tombstones = keys.below(SpecPlace, DELETED_POOL_KIND)
     deleted = {key.removeprefix(tombstones).rpartition(".")[0] for key in items if key.startswith(tombstones)}
     for name in deleted if history else ():
         if name and pool in (None, name):
-            items |= {kv.key: kv for kv in (await store.list(keys.history_prefix("pool", name))).items}
+            items |= await read_keys(store, keys.history_prefix("pool", name))
     age_ms = round((env.clock.now() - began) * 1000)
     return view.dump(items, keys, revision=snapshot.revision, age_ms=age_ms, history=history, pool=pool)

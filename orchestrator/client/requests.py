@@ -67,8 +67,7 @@ async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target
 
 def _require_known(name: str, known: set[str], what: str) -> None:
     if name not in known:
-        listed = few(known)
-        raise BgplbError(ExitCode.NOT_FOUND, f"there is no {what} '{name}'; known {what}s: {listed}")
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no {what} '{name}'; known {what}s: {few(known)}")
 
 
 async def _put_and_wait(env: Environment, store: Store, keys: Keys, request: Request) -> Request:

@@ -1,7 +1,6 @@
-"""Fetches the data for `bgplb status` and `fsm dump` from etcd or a local daemon, trying `_SOURCES` in order."""
+"""Fetches the data for `bgplb status` and `fsm dump` from etcd or a local daemon."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +12,7 @@ from orchestrator.status.verdict import OLD_MS
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
-    from orchestrator.store.port import Store
+    from orchestrator.store.port import KeyValue, Store
 
 Json = dict[str, Any]
 CURRENT_MS = 1000
@@ -21,21 +20,6 @@ CURRENT_MS = 1000
 PATIENCE_S = 2.0
 """Timeout for the local orchestrator. It is short because etcd is the fallback."""
 Read = Callable[["Store", "CliConfig"], Awaitable[Json]]
-
-
-@dataclass
-class _Query:
-    """One attempt to fetch a status or dump document: the request, and the errors of the sources tried so far."""
-
-    env: Environment
-    config: Path | None
-    socket: Path | None
-    request: Json
-    read: Read
-    prefer_cache: bool
-    errors: list[BgplbError] = field(default_factory=list)
-    """Why sources failed. The first error is etcd's."""
-    etcd_health: Json = field(default_factory=dict)
 
 
 def look(
@@ -46,27 +30,11 @@ def look(
     `request` asks a daemon for the document, and `read` builds it from etcd. With `prefer_cache`, the local
     orchestrator is tried before etcd.
     """
-    query = _Query(env, config, socket, request, read, prefer_cache)
-    for source in _SOURCES:
-        if (document := source(query)) is not None:
-            return document | query.etcd_health
-    raise BgplbError(ExitCode.UNREACHABLE, "\n".join(map(str, query.errors)))
-
-
-def _explicit_socket(query: _Query) -> Json | None:
-    """Query the daemon given by --socket. There is no fallback if it fails."""
-    return _require_data(_query_socket(query.socket, query.request), query.socket) if query.socket else None
-
-
-def _local_orchestrator(query: _Query) -> Json | None:
-    return by_orchestrator(query.env, query.config, query.request) if query.prefer_cache else None
-
-
-def _etcd(query: _Query) -> Json | None:
-    """Build the requested status or dump document from etcd, or return None if etcd is unreachable.
-
-    The health of etcd's members is recorded in `query` even if the read fails.
-    """
+    if socket is not None:
+        return _require_data(_query_socket(socket, request), socket)
+    if prefer_cache and (cached := by_orchestrator(env, config, request)) is not None:
+        return cached
+    health: Json = {}  # of etcd's members; recorded even if the read fails
 
     async def run(store: "Store", cli: "CliConfig") -> Json:
         import asyncio
@@ -77,42 +45,44 @@ def _etcd(query: _Query) -> Json | None:
         silent = asyncio.ensure_future(store.silent_members())
         try:
             await check_format(store, Keys(cli.etcd.prefix))
-            return require_readable(await query.read(store, cli))
+            return require_readable(await read(store, cli))
         finally:
-            query.etcd_health = {"etcd": {"members": len(cli.etcd.endpoints), "silent": list(await silent)}}
+            health["etcd"] = {"members": len(cli.etcd.endpoints), "silent": list(await silent)}
 
     try:
-        return with_store(query.env, query.config, run, check=False)
+        document = with_store(env, config, run, check=False)
     except BgplbError as error:
         if error.code != ExitCode.UNREACHABLE:
             raise
-        query.errors.append(error)
-        return None
+        document = _any_local_daemon(env, request, error)
+    return document | health
 
 
-def _any_local_daemon(query: _Query) -> Json | None:
-    """Ask every daemon on this host for the status or dump document, and return the best response or None.
+async def read_keys(store: "Store", *prefixes: str) -> "dict[str, KeyValue]":
+    """Return what etcd has below the prefixes, by key. Each prefix is read at a revision of its own."""
+    return {kv.key: kv for prefix in prefixes for kv in (await store.list(prefix)).items}
+
+
+def _any_local_daemon(env: Environment, request: Json, etcd_error: BgplbError) -> Json:
+    """Ask every daemon on this host for the status or dump document, and return the best response. Raises BgplbError.
 
     An orchestrator's current cache is preferred, then an agent's view of its host, then a stale cache. The `instead`
     key of the result says why etcd was not used.
     """
     responses: list[tuple[bool, bool, Path, Json]] = []
-    for path in sorted(path for folder in _run_folders(query.env) for path in folder.glob("*.sock")):
+    errors = [etcd_error]
+    for path in sorted(path for folder in _run_folders(env) for path in folder.glob("*.sock")):
         try:
-            document = _require_data(_query_socket(path, query.request), path)
+            document = _require_data(_query_socket(path, request), path)
         except BgplbError as error:
-            query.errors.append(error)
+            errors.append(error)
         else:
             responses.append((_age_ms(document) > OLD_MS, "machine" in document, path, document))
     if not responses:
-        return None
+        raise BgplbError(ExitCode.UNREACHABLE, "\n".join(map(str, errors)))
     stale, _, path, document = min(responses, key=lambda response: response[:3])
     hint = "; on an edge 'bgplb status' shows the current state" if stale else ""
-    return {**document, "instead": f"{_reason(query.errors[0])}; source: {path}{hint}"}
-
-
-_SOURCES = (_explicit_socket, _local_orchestrator, _etcd, _any_local_daemon)
-"""Each returns the document, returns None to pass to the next source, or raises BgplbError to end the search."""
+    return {**document, "instead": f"{_reason(etcd_error)}; source: {path}{hint}"}
 
 
 def by_orchestrator(env: Environment, config: Path | None, request: Json) -> Json | None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.sources import look, require_readable
+from orchestrator.client.sources import look, read_keys, require_readable
 from orchestrator.status.document import PoolStatus, RawStatus, Status
 from orchestrator.status.legacy import upgraded
 from orchestrator.status.verdict import with_verdict
@@ -58,7 +58,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
     from orchestrator.store.keys import Keys
 
     keys = Keys(cli.etcd.prefix)
-    earlier = await _list(store, keys.heartbeats_prefix)
+    earlier = await read_keys(store, keys.heartbeats_prefix)
     from orchestrator.status import view  # slow import, overlapped with the wait for heartbeats
 
     began = env.clock.now()
@@ -80,10 +80,6 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
     return {**view.status(items, keys, view.known_from(earlier, items, keys), revision=revision, age_ms=age_ms)}
 
 
-async def _list(store: "Store", prefix: str) -> "dict[str, KeyValue]":
-    return {kv.key: kv for kv in (await store.list(prefix)).items}
-
-
 async def _await_heartbeats(
     env: Environment, store: "Store", keys: "Keys", earlier: "dict[str, KeyValue]"
 ) -> "dict[str, KeyValue]":
@@ -96,7 +92,7 @@ async def _await_heartbeats(
     until = env.clock.now() + STALE_AFTER_MS / 1000
     while True:
         await env.clock.sleep(POLL_S)
-        later = await _list(store, keys.heartbeats_prefix)
+        later = await read_keys(store, keys.heartbeats_prefix)
         moved = all(key not in later or later[key].mod_revision != kv.mod_revision for key, kv in earlier.items())
         if moved or env.clock.now() >= until:
             return later

@@ -4,12 +4,13 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
+from cryptography.x509 import load_pem_x509_certificate, load_pem_x509_certificates
+from cryptography.x509.oid import NameOID
+
 from orchestrator.config.cli import CliConfig
-from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import load
-from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
+from orchestrator.config.roles import MODELS
 from orchestrator.config.sections import Etcd, Root
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.store.auth import OWN
@@ -17,13 +18,6 @@ from orchestrator.store.connect import as_daemon
 from orchestrator.store.secret_files import SecretFileError
 
 Config = CliConfig | Root
-MODELS: dict[str, type[Config]] = {
-    "orchestrator": OrchestratorConfig,
-    "edge-agent": EdgeAgentConfig,
-    "node-agent": NodeAgentConfig,
-    "cli": CliConfig,
-}
-"""Configuration model for each /etc/bgplb/NAME.yaml."""
 USERS = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node", "cli": "operator"}
 """The ROLE part of the etcd user name bgplb-ROLE-NAME."""
 SOON_DAYS = 30
@@ -72,8 +66,6 @@ def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
 
 
 def _dates(etcd: Etcd, now_ms: int) -> Iterator[Finding]:
-    from cryptography.x509 import load_pem_x509_certificates
-
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     for path in (path for path in (etcd.ca, etcd.cert) if path is not None):
         found = load_pem_x509_certificates(path.read_bytes())
@@ -92,9 +84,6 @@ def _dates(etcd: Etcd, now_ms: int) -> Iterator[Finding]:
 
 def _user(role: str, config: Config, cert: Path) -> Iterator[Finding]:
     """Check the certificate's common name, which etcd uses as the user name for access control."""
-    from cryptography.x509 import load_pem_x509_certificate
-    from cryptography.x509.oid import NameOID
-
     named = load_pem_x509_certificate(cert.read_bytes()).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     user = str(named[0].value) if named else ""
     expected = f"{OWN}{USERS[role]}-" + (str(config.name) if isinstance(config, Root) else "")

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from fsm.records.reports import TUNNEL_KNOWN
-from orchestrator.cli.environment import open_etcd
 from orchestrator.cli.output import mark
+from orchestrator.client.environment import open_etcd
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig

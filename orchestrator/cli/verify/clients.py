@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address
 
+import msgspec
 import typer
 
 from dataplane.errors import KernelRefused
@@ -13,6 +14,7 @@ from dataplane.host.namespace import entered
 from dataplane.model import ALIAS_PREFIX
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.listing import few
+from fsm.records import HealthCheck
 from orchestrator.cli.environment import CliError, Exit
 from orchestrator.cli.verify import application
 from orchestrator.cli.verify.application import Protocol, Reply
@@ -55,10 +57,6 @@ def application_probe(pool: PoolStatus, attempts: Knocks, protocol: Protocol) ->
 
     With AUTO, that is the pool's HTTP health check if it tests this port, or else the port's usual protocol.
     """
-    import msgspec
-
-    from fsm.records import HealthCheck
-
     if attempts.service is None:
         return None
     address, port = attempts.service

@@ -1,5 +1,6 @@
 """The failover drill: move a real pool to its standby and back, and count the connections that fail."""
 
+import asyncio
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -164,8 +165,6 @@ class Drill:
 
     def pause(self, seconds: float = AFTERWARDS_S) -> None:
         """Sleep, while the background TCP client records more connection attempts."""
-        import asyncio
-
         asyncio.run(self.env.clock.sleep(seconds))
 
     def planned(self, owner: str, to: str) -> None:

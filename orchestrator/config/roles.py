@@ -1,0 +1,14 @@
+"""The configuration model of each role, whose file is /etc/bgplb/ROLE.yaml."""
+
+from orchestrator.config.cli import CliConfig
+from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.orchestrator import OrchestratorConfig
+from orchestrator.config.sections import Root
+
+DAEMON_MODELS: dict[str, type[Root]] = {
+    "orchestrator": OrchestratorConfig,
+    "edge-agent": EdgeAgentConfig,
+    "node-agent": NodeAgentConfig,
+}
+MODELS: dict[str, type[CliConfig | Root]] = {**DAEMON_MODELS, "cli": CliConfig}
