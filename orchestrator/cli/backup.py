@@ -1,6 +1,5 @@
 """`bgplb backup`: save a server's state in one file."""
 
-import asyncio
 import errno
 import sys
 from pathlib import Path
@@ -8,9 +7,11 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli import host_setup
-from orchestrator.cli.environment import CliError, Environment, Exit, environment
-from orchestrator.cli.init import root_access
+from dataplane.host import atomic_file
+from orchestrator.cli.environment import environment
+from orchestrator.cli.host_setup import as_root
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 
 STANDARD_STREAM = "-"
 MOUNT_ADVICE = "mount it with file_mode=0600 (SMB) or fmask=0177 (FAT)"
@@ -30,28 +31,14 @@ def backup(
       bgplb backup /root/bgplb.tar.gz
       ssh root@server bgplb backup - > bgplb.tar.gz
     """
-    env = environment(ctx)
-    with host_setup.as_root(env):
-        from orchestrator.site.backup.archive import BadBackup, pack, unpack
-        from orchestrator.site.backup.create import collect
-        from orchestrator.site.backup.restore import require_finished
+    with as_root(environment(ctx)) as env:
+        from orchestrator.site.backup.create import backup_of
 
         _check_destination(env, file)
-        if len(host_setup.require_server(env).site.orchestrators) > 1:
-            text = "this site has several etcd members; back it up as in docs/operations.md#backup-and-restore"
-            raise CliError(Exit.REFUSED, text)
-        with host_setup.exclusive(env):
-            require_finished(env.etc)
-            server, access = host_setup.require_server(env), root_access(env)
-            data = pack(asyncio.run(collect(env.etc, server, access, host_setup.today(env), _warn)))
-            try:
-                unpack(data)
-            except BadBackup as error:
-                text = f"{file} was not written, because the backup could not be restored: {error}"
-                raise CliError(Exit.CHECK_FAILED, text) from error
+        with backup_of(env, file) as (name, data):
             if file != STANDARD_STREAM:
                 _save(Path(file), data)
-                print(f"{file}: backup of {server.name}, {len(data) // 1000 + 1} kB; it holds the CA's key")
+                print(f"{file}: backup of {name}, {len(data) // 1000 + 1} kB; it holds the CA's key")
                 return
         sys.stdout.buffer.write(data)  # outside the lock: the reader may be slow
         sys.stdout.buffer.flush()
@@ -59,21 +46,16 @@ def backup(
 
 def _save(path: Path, data: bytes) -> None:
     """Write the file. A network share or a FAT disk may refuse or ignore its mode."""
-    from dataplane.host import atomic_file
-
     try:
         atomic_file.write(path, data)
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EOPNOTSUPP):
             raise
         text = f"{path}: {error.strerror}. If its file system has no modes, {MOUNT_ADVICE}, or use 'backup - > FILE'"
-        raise CliError(Exit.CHECK_FAILED, text) from error
+        raise BgplbError(ExitCode.CHECK_FAILED, text) from error
     if (mode := path.stat().st_mode & 0o777) & 0o044:
-        _warn(f"other users can read {path}, because its file system gave it mode {mode:04o}; {MOUNT_ADVICE}")
-
-
-def _warn(text: str) -> None:
-    print(f"warning: {text}", file=sys.stderr)
+        text = f"other users can read {path}, because its file system gave it mode {mode:04o}"
+        print(f"warning: {text}; {MOUNT_ADVICE}", file=sys.stderr)
 
 
 def _check_destination(env: Environment, file: str) -> None:
@@ -87,4 +69,4 @@ def _check_destination(env: Environment, file: str) -> None:
     elif path.resolve().is_relative_to(env.etc.resolve()):
         wrong = f"must be outside {env.etc}, which is what is saved"
     if wrong:
-        raise CliError(Exit.BAD_INPUT, f"FILE {file!r}: {wrong}")
+        raise BgplbError(ExitCode.BAD_INPUT, f"FILE {file!r}: {wrong}")

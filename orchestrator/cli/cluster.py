@@ -1,13 +1,15 @@
 """`bgplb cluster`: the Kubernetes cluster of a server that `bgplb init --kubernetes` has set up."""
 
+import asyncio
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from orchestrator.cli.enrolment import DEFAULT_GROUP, GroupOption, KubeconfigOption, run_until_signal
-from orchestrator.cli.environment import CliError, Exit, cli_config, environment
-from orchestrator.cli.host_setup import as_root, require_server
+from orchestrator.cli.environment import environment
+from orchestrator.cli.host_setup import as_root
+from orchestrator.client.errors import BgplbError, ExitCode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Connect or cut off a Kubernetes cluster.")
 
@@ -23,33 +25,10 @@ def remove(ctx: typer.Context) -> None:
     Example:
       bgplb cluster remove
     """
-    env = environment(ctx)
-    with as_root(env):
-        import asyncio
+    with as_root(environment(ctx)) as env:
+        from orchestrator.site.setup.revocation import remove_cluster
 
-        from orchestrator.site.join.access import Access
-        from orchestrator.site.join.registry import Registry
-        from orchestrator.site.server import RECORDS, SITE_FILE
-        from orchestrator.store.connect import read_tls
-
-        if not require_server(env).kubernetes:
-            raise CliError(Exit.NOT_FOUND, "this server has no cluster: it was set up without --kubernetes")
-        etcd, registry = (
-            cli_config(env, (env.etc / SITE_FILE).with_name("etcd-root.yaml")).etcd,
-            Registry(env.etc / RECORDS),
-        )
-        access = Access(etcd.endpoints, env.clock, read_tls(etcd))
-        with registry.locked() as records:
-            for token in records.tokens.values():  # the cluster may hold an unused one
-                token.revoked = True
-            if cluster := records.cluster:  # first, or a renewal would create the etcd users again
-                records.revoked = sorted({*records.revoked, cluster.key})
-            registry.save(records)
-            asyncio.run(access.set_cluster_users({}))
-            for node in cluster.nodes if cluster else ():
-                asyncio.run(access.revoke(node))
-            records.cluster = None
-            registry.save(records)
+        remove_cluster(env)
     print("the cluster is cut off, and all tokens are revoked; 'bgplb token create' admits a cluster again")
     print("the edge keeps forwarding to it; to stop that: systemctl stop bgplb-edge-agent && bgplb edge-agent cleanup")
 
@@ -78,8 +57,6 @@ def enroller(
     Example:
       bgplb cluster enroller 203.0.113.10 --token-file /etc/bgplb/token
     """
-    import asyncio
-
     from orchestrator.cli.join import parse_server
     from orchestrator.daemon.clock import BootClock
     from orchestrator.kube.client import Api
@@ -93,9 +70,9 @@ def enroller(
     try:
         token = Token.parse(read_secret(token_file).decode(errors="replace")) if token_file else None
     except OSError as error:
-        raise CliError(Exit.BAD_INPUT, f"--token-file {token_file}: {error.strerror}") from error
+        raise BgplbError(ExitCode.BAD_INPUT, f"--token-file {token_file}: {error.strerror}") from error
     except ValueError as error:
-        raise CliError(Exit.BAD_INPUT, f"--token-file {token_file}: {error}") from None
+        raise BgplbError(ExitCode.BAD_INPUT, f"--token-file {token_file}: {error}") from None
 
     async def main() -> int:
         api, clock = Api(kubeconfig, group), BootClock()

@@ -1,7 +1,8 @@
 """`bgplb etcd`: create etcd users and roles that restrict each daemon to its own keys."""
 
+import asyncio
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -9,21 +10,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from orchestrator.cli.enrolment import enroller
-from orchestrator.cli.environment import (
-    CliError,
-    ConfigOption,
-    Environment,
-    Exit,
-    cli_config,
-    environment,
-    silence_grpc,
-)
+from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.etcd_prepare import prepare
+from orchestrator.client.environment import cli_config, silence_grpc
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.status.units import count
 
 if TYPE_CHECKING:
-    from orchestrator.config.sections import Etcd
-    from orchestrator.store.auth import Found, Principal
+    from orchestrator.store.auth import Principal
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -85,7 +79,13 @@ def bootstrap_auth(
     names = Names(orchestrators or (), edges or (), nodes or (), operators or ())
     section = cli_config(env, config).etcd
     wanted = principals(section.prefix, names)
-    _report(bootstrap(env, section, wanted, _passwords(passwords), enable), section)
+    silence_grpc()
+    from orchestrator.site.etcd.users import bootstrap
+
+    done = asyncio.run(bootstrap(env, section, wanted, _passwords(passwords), enable))
+    print(*done, f"{count(len(done), 'change')} applied" if done else "nothing to do", sep="\n")
+    if section.endpoints[0].startswith("http:"):
+        print("warning: the endpoints are http: passwords cross the network unencrypted")
 
 
 app.command("enroller")(enroller)
@@ -93,28 +93,22 @@ app.command("prepare")(prepare)
 
 
 def principals(prefix: str, names: Names) -> "list[Principal]":
-    """Return the etcd users and their permissions for `names`. Raises CliError for an invalid name."""
+    """Return the etcd users and their permissions for `names`. Raises BgplbError for an invalid name."""
     from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE
     from orchestrator.store import auth
     from orchestrator.store.keys import Keys
 
-    keys = Keys(prefix)
-    makers: list[tuple[str, Sequence[str], Callable[[Keys, str], Principal]]] = [
-        ("--orchestrator", names.orchestrators, auth.orchestrator),
-        ("--edge", names.edges, lambda keys, name: auth.agent(keys, "edge", name)),
-        ("--node", names.nodes, lambda keys, name: auth.agent(keys, "node", name)),
-        ("--operator", names.operators, auth.operator),
-    ]
-    for option, given, _ in makers:
-        form, rule = (NODE_NAME, NODE_NAME_RULE) if option == "--node" else (DNS_LABEL, NAME_RULE)
-        wrong = [f"{option} {name!r}" for name in given if len(name) > 63 or not re.match(form, name)]
-        if wrong:
-            raise CliError(Exit.BAD_INPUT, f"{', '.join(wrong)}: not a name; allowed is {rule}")
-    return [make(keys, name) for _, given, make in makers for name in dict.fromkeys(given)]
+    roles = {"orchestrator": names.orchestrators, "edge": names.edges, "node": names.nodes, "operator": names.operators}
+    for role, given in roles.items():
+        form, rule = (NODE_NAME, NODE_NAME_RULE) if role == "node" else (DNS_LABEL, NAME_RULE)
+        if wrong := [f"--{role} {name!r}" for name in given if len(name) > 63 or not re.match(form, name)]:
+            raise BgplbError(ExitCode.BAD_INPUT, f"{', '.join(wrong)}: not a name; allowed is {rule}")
+    users = (f"{auth.OWN}{role}-{name}" for role, given in roles.items() for name in given)
+    return [auth.principal_of(Keys(prefix), user) for user in dict.fromkeys(users)]
 
 
 def _passwords(folder: Path | None) -> dict[str, str]:
-    """Read one password file per user. Raises CliError if a file is empty, readable by others, or misnamed."""
+    """Read one password file per user. Raises BgplbError if a file is empty, readable by others, or misnamed."""
     from orchestrator.store.auth import OWN, ROOT
     from orchestrator.store.secret_files import read_password
 
@@ -125,76 +119,7 @@ def _passwords(folder: Path | None) -> dict[str, str]:
         unknown = [path.name for path in files if path.name != ROOT and not path.name.startswith(OWN)]
         if unknown:
             text = f"{folder}: {', '.join(unknown)}: no user has this name; name each file after its user"
-            raise CliError(Exit.BAD_INPUT, text)
+            raise BgplbError(ExitCode.BAD_INPUT, text)
         return {path.name: read_password(path) for path in files}
     except OSError as error:
-        raise CliError(Exit.BAD_INPUT, f"{error.filename}: cannot be used: {error.strerror}") from error
-
-
-def bootstrap(
-    env: Environment, section: "Etcd", principals: "Sequence[Principal]", passwords: dict[str, str], enable: bool
-) -> list[str]:
-    """Create or update etcd users and roles, and return a description of each change. Raises CliError."""
-    silence_grpc()
-    from orchestrator.store import auth
-    from orchestrator.store.connect import read_tls
-    from orchestrator.store.etcd_auth import EtcdAuth
-    from orchestrator.store.etcd_faults import tls_fault
-    from orchestrator.store.port import Refused, StoreError, Unavailable
-    from orchestrator.store.secret_files import read_password
-
-    async def run() -> list[str]:
-        root = read_password(section.password_file) if section.password_file is not None else None
-        try:
-            access = await EtcdAuth.connect(section.endpoints, env.clock, read_tls(section), section.username, root)
-        except Unavailable as error:
-            raise Unavailable(await tls_fault(section, env.wall_ms()) or str(error)) from error
-        try:
-            found = await access.read()
-            _refuse_lock_out(section, principals, found, passwords)
-            new = {user: password for user, password in passwords.items() if not await access.accepts(user, password)}
-            done = []
-            for step in auth.steps(found, principals, new, enable=enable):
-                await access.do(step, passwords)
-                done.append(str(step))
-            return done
-        finally:
-            await access.close()
-
-    import asyncio
-
-    try:
-        return asyncio.run(run())
-    except Refused as error:
-        raise CliError(Exit.REFUSED, str(error)) from error
-    except StoreError as error:
-        raise CliError(Exit.UNREACHABLE, f"{error} (etcd: {', '.join(section.endpoints)})") from error
-    except OSError as error:
-        text = f"{error.filename}: cannot be read: {error.strerror}; it is named in the section etcd"
-        raise CliError(Exit.BAD_INPUT, text) from error
-
-
-def _refuse_lock_out(
-    section: "Etcd", principals: "Sequence[Principal]", found: "Found", passwords: dict[str, str]
-) -> None:
-    """Refuse to create a user without a password over plain HTTP, where it could never authenticate."""
-    from orchestrator.store.auth import ROOT
-
-    if section.endpoints[0].startswith("https:"):
-        return
-    users = [*(principal.user for principal in principals), ROOT]
-    without = [user for user in users if user not in found.users and user not in passwords]
-    if without:
-        text = (
-            f"no password for {', '.join(without)}, and client certificates do not work over http: "
-            "give --passwords a folder with a file for each user, or use https endpoints"
-        )
-        raise CliError(Exit.BAD_INPUT, text)
-
-
-def _report(done: list[str], section: "Etcd") -> None:
-    for line in done:
-        print(line)
-    print(f"{count(len(done), 'change')} applied" if done else "nothing to do")
-    if section.endpoints[0].startswith("http:"):
-        print("warning: the endpoints are http: passwords cross the network unencrypted")
+        raise BgplbError(ExitCode.BAD_INPUT, f"{error.filename}: cannot be used: {error.strerror}") from error

@@ -1,12 +1,13 @@
 """`bgplb firewall`: withdraw and restore the rules that --open-firewall has added."""
 
 import asyncio
-from functools import partial
 
 import typer
 
-from orchestrator.cli.environment import CliError, Exit, environment
-from orchestrator.cli.host_setup import as_root, exclusive
+from orchestrator.cli.environment import environment
+from orchestrator.cli.host_setup import as_root, reporting
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site import firewall, firewall_service
 
 app = typer.Typer(
     help="""Withdraw or restore the firewall rules that --open-firewall added on this host.
@@ -29,19 +30,13 @@ def close(ctx: typer.Context) -> None:
     Example:
       bgplb firewall close
     """
-    from orchestrator.site import firewall, firewall_service
+    from orchestrator.site.setup.host import exclusive
 
-    env = environment(ctx)
-
-    async def withdraw() -> list[str]:
-        async with firewall_service.paused(env.etc):
-            return await firewall.close(env.etc)
-
-    with as_root(env), exclusive(env):
+    with as_root(environment(ctx)) as env, exclusive(env):
         if not (env.etc / firewall.ADDED).exists():
             print("this host has no rules of --open-firewall")
-        elif errors := asyncio.run(withdraw()):
-            raise CliError(Exit.CHECK_FAILED, "\n".join(["remove these firewall rules by hand:", *errors]))
+        elif errors := asyncio.run(firewall_service.while_paused(env.etc, firewall.close)):
+            raise BgplbError(ExitCode.CHECK_FAILED, "\n".join(["remove these firewall rules by hand:", *errors]))
         else:
             print("the rules of --open-firewall are removed")
 
@@ -54,16 +49,10 @@ def open_(ctx: typer.Context) -> None:
     Example:
       bgplb firewall open
     """
-    from orchestrator.site import firewall, firewall_service
+    from orchestrator.site.setup.host import exclusive
 
-    env = environment(ctx)
-
-    async def reopen() -> list[firewall.Rule]:
-        async with firewall_service.paused(env.etc):
-            return await firewall.reopen(env.etc)
-
-    with as_root(env), exclusive(env):
-        rules = asyncio.run(reopen())
+    with as_root(environment(ctx)) as env, exclusive(env):
+        rules = asyncio.run(firewall_service.while_paused(env.etc, firewall.reopen))
     print("firewall rules added:" if rules else "no firewall rule was closed", *rules, sep="\n    ")
 
 
@@ -75,9 +64,6 @@ def watch(ctx: typer.Context) -> None:
     Example:
       bgplb firewall watch
     """
-    from orchestrator.site import firewall_service
-
-    env = environment(ctx)
-    if not env.is_root():
-        raise CliError(Exit.PREREQUISITE, "only root may run this command: use sudo")
-    asyncio.run(firewall_service.watch(env.etc, env.clock, partial(print, flush=True)))
+    if not (env := reporting(environment(ctx))).is_root():
+        raise BgplbError(ExitCode.PREREQUISITE, "only root may run this command: use sudo")
+    asyncio.run(firewall_service.watch(env.etc, env.clock, env.report))

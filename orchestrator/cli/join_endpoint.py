@@ -7,8 +7,9 @@ from functools import partial
 
 import typer
 
-from orchestrator.cli.environment import CliError, Exit, environment, silence_grpc
-from orchestrator.cli.host_setup import today
+from orchestrator.cli.environment import environment
+from orchestrator.client.environment import silence_grpc
+from orchestrator.client.errors import BgplbError, ExitCode
 
 LISTEN_FD = 3
 """The first descriptor of socket activation (sd_listen_fds(3))."""
@@ -24,24 +25,23 @@ def serve(ctx: typer.Context) -> None:
       systemd-socket-activate -l 7443 bgplb site serve < /etc/bgplb/site/pki/ca.key
     """
     if (os.environ.get("LISTEN_PID"), os.environ.get("LISTEN_FDS")) != (str(os.getpid()), "1"):
-        raise CliError(Exit.PREREQUISITE, "this command needs one socket from systemd: start bgplb-join.socket")
+        raise BgplbError(ExitCode.PREREQUISITE, "this command needs one socket from systemd: start bgplb-join.socket")
     silence_grpc()
     import uvloop
 
     from orchestrator.daemon import hardening, log
     from orchestrator.site.join.admission import Admission
     from orchestrator.site.join.endpoint import Endpoint, server_context
+    from orchestrator.site.setup.host import today
 
     env = environment(ctx)
     hardening.harden(hardening.Privileges())
     log.configure("info", "json", role="join", name=os.uname().nodename)
     try:
         ca, key = (env.etc / "ca.pem").read_bytes(), sys.stdin.buffer.read()
-        admission, tls = (
-            Admission(env.etc, ca, key, env.clock, partial(today, env)),
-            server_context(ca, key, today(env)),
-        )
+        tls = server_context(ca, key, today(env))
     except (OSError, ValueError) as error:
-        raise CliError(Exit.BAD_INPUT, f"cannot load the site's CA: {error}") from error
+        raise BgplbError(ExitCode.BAD_INPUT, f"cannot load the site's CA: {error}") from error
+    admission = Admission(env.etc, ca, key, env.clock, partial(today, env))
     with socket.socket(fileno=LISTEN_FD) as listener:
         uvloop.run(Endpoint(admission.process, ca, tls, env.clock).serve(listener))

@@ -1,18 +1,21 @@
 """Finds and queries this host's orchestrator, for the commands that change the files beside its configuration."""
 
+import errno
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
-from orchestrator.cli.environment import CliError, Environment, Exit
-from orchestrator.cli.host_setup import locked_folder
-
-if TYPE_CHECKING:
-    from orchestrator.config.orchestrator import OrchestratorConfig
+from dataplane.host.folder_lock import locked_folder
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.files import load
+from orchestrator.config.orchestrator import OrchestratorConfig
+from orchestrator.config.problems import ConfigError
+from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
 
 OrchestratorOption = Annotated[
     Path | None,
@@ -30,54 +33,44 @@ TIMEOUT_S = 10.0
 class LocalOrchestrator:
     """An orchestrator's configuration, and the folder that holds it."""
 
-    config: "OrchestratorConfig"
+    config: OrchestratorConfig
     folder: Path
 
     def ask(self, request: dict[str, object]) -> dict[str, Any] | None:
-        """Send a request to the orchestrator. Returns None if it is not running. Raises CliError."""
-        from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
-
+        """Send a request to the orchestrator. Returns None if it is not running. Raises BgplbError."""
         try:
             return dict(ask(self.config.admin_socket, request, TIMEOUT_S))
         except AdminError as error:
             if isinstance(error.__cause__, FileNotFoundError | ConnectionRefusedError):
                 return None
-            raise CliError(Exit.UNREACHABLE, str(error)) from error
+            raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
         except CommandRefused as error:
             text = "an earlier version of the orchestrator is running: systemctl restart bgplb-orchestrator"
-            raise CliError(Exit.REFUSED, text) from error
+            raise BgplbError(ExitCode.REFUSED, text) from error
 
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Wait until no other command is changing the folder."""
-        with locked_folder(self.folder):
-            yield
+    def locked(self) -> AbstractContextManager[None]:
+        """Return the lock that keeps other commands from changing the folder."""
+        return locked_folder(self.folder)
 
 
 @contextmanager
 def local_orchestrator(env: Environment, path: Path | None, in_kubernetes: str) -> Iterator[LocalOrchestrator]:
-    """Load the orchestrator's configuration, and turn file errors in the block into CliError.
+    """Load the orchestrator's configuration, and turn file errors in the block into BgplbError.
 
     `in_kubernetes` says what to do instead if the orchestrators run in a cluster.
     """
-    import errno
-
-    from orchestrator.config.files import load
-    from orchestrator.config.orchestrator import OrchestratorConfig
-    from orchestrator.config.problems import ConfigError
-
     file = path or env.etc / "orchestrator.yaml"
     if file.name == "cli.yaml":  # BGPLB_CONFIG serves all commands
         file = file.with_name("orchestrator.yaml")
     try:
         if not file.exists():
             text = f"{file} does not exist: run this on the server, or give --config. In Kubernetes, {in_kubernetes}"
-            raise CliError(Exit.NOT_FOUND, text)
+            raise BgplbError(ExitCode.NOT_FOUND, text)
         yield LocalOrchestrator(load(file, OrchestratorConfig), file.absolute().parent)
     except ConfigError as error:
-        raise CliError(Exit.BAD_INPUT, str(error)) from error
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
     except PermissionError as error:
-        raise CliError(Exit.PREREQUISITE, f"{error.filename}: {error.strerror}; use sudo") from error
+        raise BgplbError(ExitCode.PREREQUISITE, f"{error.filename}: {error.strerror}; use sudo") from error
     except OSError as error:
         hint = f"; in Kubernetes, {in_kubernetes}" if error.errno == errno.EROFS else ""
-        raise CliError(Exit.CHECK_FAILED, f"{error.filename}: {error.strerror}{hint}") from error
+        raise BgplbError(ExitCode.CHECK_FAILED, f"{error.filename}: {error.strerror}{hint}") from error

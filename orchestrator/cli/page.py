@@ -1,12 +1,17 @@
 """`bgplb page`: turn the live page on or off."""
 
-from pathlib import Path
+from ipaddress import ip_address
 from typing import Annotated, Any
 
 import typer
+import yaml
 
-from orchestrator.cli.environment import CliError, Exit, environment
+from dataplane.host import atomic_file
+from orchestrator.cli.environment import environment
 from orchestrator.cli.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.files import parse
+from orchestrator.config.page import FILE, PageSettings
 
 app = typer.Typer(
     rich_markup_mode=None,
@@ -21,6 +26,7 @@ app = typer.Typer(
     """,
 )
 IN_KUBERNETES = "set the chart's value orchestratorConfig.http.page"
+HEADER = b"# Written by 'bgplb page'. It overrides http.page in the configuration.\n"
 
 
 @app.command()
@@ -43,12 +49,10 @@ def on(
       bgplb page on
       bgplb page on --listen 10.8.0.1:8080 --name status.example.net
     """
-    from ipaddress import ip_address
-
     with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
         addresses = list(dict.fromkeys(filter(None, (listen, local.config.http.listen))))
         if not addresses:
-            raise CliError(Exit.BAD_INPUT, "the orchestrator's http.listen is null: give --listen ADDRESS:PORT")
+            raise BgplbError(ExitCode.BAD_INPUT, "the orchestrator's http.listen is null: give --listen ADDRESS:PORT")
         _switch(local, {"enabled": True, "listen": listen, "names": names or []})
     for address in addresses:
         host, _, port = address.rpartition(":")
@@ -74,29 +78,19 @@ def off(ctx: typer.Context, config: OrchestratorOption = None) -> None:
 
 def _switch(local: LocalOrchestrator, settings: dict[str, Any]) -> None:
     """Write the settings, and restore the previous ones if the orchestrator cannot apply them."""
-    import yaml
-
-    from orchestrator.config.files import parse
-    from orchestrator.config.page import FILE, PageSettings
-
     file, content = local.folder / FILE, yaml.safe_dump(settings, sort_keys=False).encode()
     parse(content, PageSettings, "bgplb page on")
     with local.locked():
         before = file.read_bytes() if file.exists() else None
-        _write(file, b"# Written by 'bgplb page'. It overrides http.page in the configuration.\n" + content)
+        atomic_file.write(file, HEADER + content, mode=0o644)
         answer = local.ask({"cmd": "page"})
         if answer is None:
             print("the orchestrator is not running; the change applies when it starts")
         elif answer["problem"]:
-            _write(file, before)
+            if before is None:
+                file.unlink()
+            else:
+                atomic_file.write(file, before, mode=0o644)
             local.ask({"cmd": "page"})
-            raise CliError(Exit.REFUSED, f"{settings.get('listen') or file}: {answer['problem']}; nothing was changed")
-
-
-def _write(file: Path, content: bytes | None) -> None:
-    from dataplane.host import atomic_file
-
-    if content is None:
-        file.unlink()
-    else:
-        atomic_file.write(file, content, mode=0o644)
+            text = f"{settings.get('listen') or file}: {answer['problem']}; nothing was changed"
+            raise BgplbError(ExitCode.REFUSED, text)

@@ -7,9 +7,10 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import CliError, Exit
 from orchestrator.cli.etcd import Names, names_option, principals
+from orchestrator.cli.host_setup import FormatOption
 from orchestrator.cli.output import Format, structured, table
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.pki.authority import AUTHORITY_DAYS, CA, OTHERS_DAYS
 from orchestrator.pki.folder import Folder
 from orchestrator.site.errors import folder_errors
@@ -73,13 +74,14 @@ def issue(
 
 
 def _member(text: str) -> tuple[str, tuple[str, ...]]:
-    """Parse a --member value, NAME=ADDRESS. Raises CliError."""
+    """Parse a --member value, NAME=ADDRESS. Raises BgplbError."""
     name, _, address = text.partition("=")
     principals(PREFIX, Names((name,), (), (), ()))  # validates the name
     try:
         return name, (str(ip_address(address)),)
     except ValueError as error:
-        raise CliError(Exit.BAD_INPUT, f"--member {text!r}: must be NAME=ADDRESS, such as etcd-1=10.99.0.11") from error
+        text = f"--member {text!r}: must be NAME=ADDRESS, such as etcd-1=10.99.0.11"
+        raise BgplbError(ExitCode.BAD_INPUT, text) from error
 
 
 @app.command()
@@ -113,13 +115,7 @@ def renew(
 
 
 @app.command()
-def status(
-    ctx: typer.Context,
-    output: Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json or yaml.")] = (
-        Format.TABLE
-    ),
-    folder: FolderOption = Path("pki"),
-) -> None:
+def status(ctx: typer.Context, output: FormatOption = Format.TABLE, folder: FolderOption = Path("pki")) -> None:
     """Show when each certificate expires. Exit code 1 if one expires within 30 days.
 
     \b
@@ -135,6 +131,6 @@ def status(
     if not structured({"certificates": found}, output):
         table(["NAME", "EXPIRES", "DAYS"], [list(each.values()) for each in found], f"{folder} has no certificates")
     if not found:
-        raise typer.Exit(Exit.NOT_FOUND)
+        raise typer.Exit(ExitCode.NOT_FOUND)
     if any(int(str(each["days"])) < SOON_DAYS for each in found):
-        raise typer.Exit(Exit.CHECK_FAILED)
+        raise typer.Exit(ExitCode.CHECK_FAILED)

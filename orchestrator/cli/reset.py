@@ -1,20 +1,12 @@
 """`bgplb reset`: undo `init`, `join` or `site join` on this host."""
 
-import asyncio
-import shutil
 import sys
-from contextlib import suppress
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import CliError, Environment, Exit, environment
-from orchestrator.cli.host_setup import as_root, exclusive
-
-STATE = tuple(Path(parent, name) for parent in ("/var/lib", "/run") for name in ("bgplb", "bgplb-orchestrator"))
-SUSPENDED = "suspended"
-"""The folder in which removing a package notes the units that were enabled (deploy/debian/functions.sh)."""
+from orchestrator.cli.environment import environment
+from orchestrator.cli.host_setup import as_root
 
 
 def reset(
@@ -30,91 +22,8 @@ def reset(
     Example:
       bgplb reset --yes
     """
-    env = environment(ctx)
-    with as_root(env):
-        from orchestrator.site.install import read_record
-        from orchestrator.site.server import read_server
+    with as_root(environment(ctx)) as env:
+        from orchestrator.site.setup.reset import reset_host
+        from orchestrator.wiring import cleanup
 
-        record, is_server = read_record(env.etc), read_server(env.etc) is not None
-        if record is None and not is_server:
-            print("nothing to undo: this host was not set up by 'bgplb init', 'bgplb join' or 'bgplb site join'")
-            return
-        installed = {*record.files, *record.coming} if record else set()
-        has_etcd = "etcd.env" in installed
-        lost = "the site's CA and data" if is_server else "its keys and etcd data" if has_etcd else "its keys"
-        question = f"this stops bgplb on this host and deletes {lost}"
-        if not yes and not (sys.stdin.isatty() and typer.confirm(f"{question}. Continue?")):
-            raise CliError(Exit.REFUSED, f"{question}; confirm with --yes")
-        forwarding = _forwarding_enabled()
-        with exclusive(env):
-            asyncio.run(_stop(env, has_etcd))
-            _delete(env, has_etcd, is_server)
-        print("this host is reset" + ("; etcd.service is stopped and disabled" if has_etcd else ""))
-        for name in sorted(forwarding - _forwarding_enabled()):
-            print(f"IP forwarding is off again, as before bgplb; if Docker or a VPN needs it: sysctl {name}=1")
-        if record and "node-agent.yaml" in installed:
-            print(f"next: on the server, unless you have already: bgplb gateway remove {record.machine}")
-
-
-def _forwarding_enabled() -> set[str]:
-    """Return the names of the IP forwarding sysctls that are on."""
-    names = "net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"
-    files = {name: Path("/proc/sys", *name.split(".")) for name in names}
-    return {name for name, file in files.items() if file.exists() and file.read_text().strip() == "1"}
-
-
-async def _stop(env: Environment, has_etcd: bool) -> None:
-    """Stop the services, and remove their kernel state, the added firewall rules and the installed units."""
-    from orchestrator.config.edge_agent import EdgeAgentConfig
-    from orchestrator.config.files import load
-    from orchestrator.config.node_agent import NodeAgentConfig
-    from orchestrator.daemon import log
-    from orchestrator.site import firewall, systemd
-    from orchestrator.wiring import cleanup
-
-    units = [systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE]
-    units += [systemd.FIREWALL_SERVICE, *systemd.AGENT_UNITS, "bgplb-orchestrator", *["etcd"] * has_etcd]
-    loaded = await systemd.loaded(units)
-    for unit in loaded:  # in order: a node agent needs BIRD and etcd to hand its pools over
-        await systemd.systemctl("stop", unit)
-    if loaded:
-        await systemd.systemctl("disable", "--quiet", *loaded)
-    log.configure("warning", "console", role="reset", name="")
-    if (file := env.etc / "edge-agent.yaml").exists():
-        await cleanup.edge(load(file, EdgeAgentConfig))
-    if (file := env.etc / "node-agent.yaml").exists():
-        await cleanup.node(load(file, NodeAgentConfig))
-    for error in await firewall.remove_added(env.etc):
-        print(f"warning: a firewall rule may remain: {error}")
-    await systemd.remove_units()
-
-
-def _delete(env: Environment, has_etcd: bool, is_server: bool) -> None:
-    """Delete state and files. The install record goes last, so that an interrupted reset can be repeated."""
-    from tempfile import mkdtemp
-
-    from orchestrator.config import page
-    from orchestrator.daemon.network_lock import LOCK_FILE
-    from orchestrator.notify import receivers
-    from orchestrator.site.host_bundle import MANIFESTS
-    from orchestrator.site.install import uninstall
-    from orchestrator.site.preflight import ETCD_DATA
-    from orchestrator.site.server import RECORDS, SITE_FILE
-
-    folders, manifests, site = (
-        [*STATE, env.etc / SUSPENDED, *[ETCD_DATA, ETCD_DATA.with_suffix(".prepare")] * has_etcd],
-        env.etc / MANIFESTS,
-        (env.etc / SITE_FILE).parent,
-    )
-    if is_server:
-        folders += [env.etc / RECORDS, site / "pki", site / "machines", site]
-        if manifests.is_dir() and any(manifests.iterdir()):
-            kept = manifests.rename(mkdtemp(prefix=f"{MANIFESTS}.old-", dir=env.etc))
-            print(f"the manifests were moved to {kept}")
-        manifests.mkdir(exist_ok=True)
-    for folder in folders:
-        with suppress(FileNotFoundError):
-            shutil.rmtree(folder)
-    for file in (LOCK_FILE, env.etc / receivers.FILE, env.etc / page.FILE):
-        file.unlink(missing_ok=True)
-    uninstall(env.etc)
+        reset_host(env, lambda loss: yes or (sys.stdin.isatty() and typer.confirm(f"{loss}. Continue?")), cleanup)

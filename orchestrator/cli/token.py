@@ -1,19 +1,20 @@
 """`bgplb token`: create, list and revoke the tokens with which gateways join."""
 
 import re
-import secrets
 import shlex
 from datetime import timedelta
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import CliError, Environment, Exit, environment
-from orchestrator.cli.host_setup import as_root, host_name, require_server, today
+from orchestrator.cli.environment import environment
+from orchestrator.cli.host_setup import FormatOption, as_root
 from orchestrator.cli.output import Format, structured, table
-
-if TYPE_CHECKING:
-    from orchestrator.site.join.registry import Registry
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site.join.client import Client
+from orchestrator.site.setup.host import host_name, require_server, today
+from orchestrator.site.setup.tokens import create_token, has_cluster, revoke_token, server_registry
 
 DEFAULT_TTL, MAX_TTL = "24h", timedelta(days=365)
 HAS_CLUSTER = "a cluster has joined, and needs no further token; to replace it, run 'bgplb cluster remove' first"
@@ -41,30 +42,24 @@ def create(
     Example:
       bgplb token create --ttl 30m --uses 1
     """
-    env = environment(ctx)
-    with as_root(env):
+    with as_root(environment(ctx)) as env:
         if require_server(env).kubernetes and (uses or name):
-            raise CliError(Exit.BAD_INPUT, "--uses and --name are for gateways; this server's tokens admit one cluster")
+            text = "--uses and --name are for gateways; this server's tokens admit one cluster"
+            raise BgplbError(ExitCode.BAD_INPUT, text)
         if has_cluster(env):
-            raise CliError(Exit.REFUSED, HAS_CLUSTER)
+            raise BgplbError(ExitCode.REFUSED, HAS_CLUSTER)
         print(join_command(env, parse_ttl(ttl), uses or 0, "" if name is None else host_name(name)))
 
 
 @app.command("list")
-def list_tokens(
-    ctx: typer.Context,
-    output: Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json or yaml.")] = (
-        Format.TABLE
-    ),
-) -> None:
+def list_tokens(ctx: typer.Context, output: FormatOption = Format.TABLE) -> None:
     """List the tokens, and the gateways that have used them.
 
     \b
     Example:
       bgplb token list
     """
-    env = environment(ctx)
-    with as_root(env):
+    with as_root(environment(ctx)) as env:
         rows = [
             {
                 "id": id_,
@@ -74,7 +69,7 @@ def list_tokens(
                 "name": each.name or None,
                 "used_by": each.used_by,
             }
-            for id_, each in _registry(env).read().tokens.items()
+            for id_, each in server_registry(env).read().tokens.items()
         ]
     if not structured({"tokens": rows}, output):
         table(["ID", "STATE", "EXPIRES", "MAX USES", "NAME", "USED BY"], [[*row.values()] for row in rows], "no tokens")
@@ -90,58 +85,25 @@ def revoke(
     Example:
       bgplb token revoke 3f9c21ab
     """
-    env, id_ = environment(ctx), token.partition(".")[0]
-    with as_root(env), (registry := _registry(env)).locked() as records:
-        if id_ not in records.tokens:
-            raise CliError(Exit.NOT_FOUND, f"no token has the ID {id_[:9]!r}; 'bgplb token list' shows the IDs")
-        records.tokens[id_].revoked = True
-        registry.save(records)
+    with as_root(environment(ctx)) as env:
+        revoke_token(env, id_ := token.partition(".")[0])
     print(f"token {id_} revoked")
 
 
 def parse_ttl(text: str) -> timedelta:
-    """Parse the value of --ttl. Raises CliError."""
+    """Parse the value of --ttl. Raises BgplbError."""
     if found := re.fullmatch(r"([1-9][0-9]{0,7})([smhd])", text):
         ttl = timedelta(seconds=int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]])
         if ttl <= MAX_TTL:
             return ttl
-    raise CliError(Exit.BAD_INPUT, f"--ttl {text!r}: must be 1s to {MAX_TTL.days}d, in whole s, m, h or d")
-
-
-def ca_pin(env: Environment) -> str:
-    """Return the digest by which tokens pin this site's CA."""
-    from cryptography.x509 import load_pem_x509_certificate
-
-    from orchestrator.site.join.protocol import pin_of
-
-    return pin_of(load_pem_x509_certificate((env.etc / "ca.pem").read_bytes()))
+    raise BgplbError(ExitCode.BAD_INPUT, f"--ttl {text!r}: must be 1s to {MAX_TTL.days}d, in whole s, m, h or d")
 
 
 def join_command(env: Environment, ttl: timedelta, uses: int = 0, name: str = "") -> str:
     """Record a new token and return the command line that uses it."""
-    from orchestrator.site.join.client import Client
-    from orchestrator.site.join.protocol import Token
-
-    server, registry = require_server(env), _registry(env)
-    token = Token(secrets.token_hex(4), secrets.token_hex(16), ca_pin(env))
-    with registry.locked() as records:
-        records.add_token(token, today(env), ttl, 1 if server.kubernetes else uses, name, cluster=server.kubernetes)
-        registry.save(records)
+    server, token = require_server(env), create_token(env, ttl, uses, name)
     if server.kubernetes:
         values = f"server={Client(server.endpoint, server.port)}", f"token={token.text()}"
         return " ".join([HELM, *(f"--set {shlex.quote(value)}" for value in values)])
     words = ["bgplb", "join", str(Client(server.endpoint, server.port)), "--token", token.text()]
     return shlex.join([*words, "--name", name] if name else words)
-
-
-def has_cluster(env: Environment) -> bool:
-    """Return whether a Kubernetes cluster has joined this server."""
-    return _registry(env).read().cluster is not None
-
-
-def _registry(env: Environment) -> "Registry":
-    from orchestrator.site.join.registry import Registry
-    from orchestrator.site.server import RECORDS
-
-    require_server(env)
-    return Registry(env.etc / RECORDS)

@@ -4,7 +4,31 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from dataplane.errors import DataplaneError, ProgramMissing
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.problems import ConfigError
+from orchestrator.daemon.instance import InstanceError
+from orchestrator.site.install import Foreign
+from orchestrator.site.join.protocol import Denied, Unreachable
+from orchestrator.store.port import StoreError
+
+
+@contextmanager
+def expected_errors() -> Iterator[None]:
+    """Convert the errors of files, programs, etcd and the join protocol to BgplbError. It is also a decorator."""
+    try:
+        yield
+    except ConfigError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
+    except (Denied, Foreign, InstanceError) as error:
+        raise BgplbError(ExitCode.REFUSED, str(error)) from error
+    except (Unreachable, StoreError) as error:
+        raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
+    except ProgramMissing as error:
+        raise BgplbError(ExitCode.PREREQUISITE, str(error)) from error
+    except (DataplaneError, OSError) as error:
+        text = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else str(error)
+        raise BgplbError(ExitCode.CHECK_FAILED, f"{text}; correct that and run this again") from error
 
 
 @contextmanager

@@ -285,28 +285,6 @@ async def move_behind_ufw_rules(etc: Path, ufw_folder: Path = UFW, namespace: st
     return new
 
 
-def boot_unit(etc: Path) -> str:
-    """Return a systemd unit that restores the added rules which a reboot clears, or "" if there are none.
-
-    It is for hosts without bgplb-firewall.service, and acts only at boot.
-    """
-    commands = "".join(f"ExecStart=-{rule}\n" for rule in _added(etc) if not rule.persistent)
-    if not commands:
-        return ""
-    return f"""[Unit]
-Description=Firewall rules added by bgplb --open-firewall
-After=network.target nftables.service netfilter-persistent.service docker.service
-
-[Service]
-Type=oneshot
-CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW
-NoNewPrivileges=yes
-{commands}
-[Install]
-WantedBy=multi-user.target
-"""
-
-
 async def remove_added(etc: Path, namespace: str | None = None) -> list[str]:
     """Remove the rules that `add` has added, and return the errors. Rules that a reboot has cleared are no error."""
     errors = await close(etc, namespace)

@@ -1,14 +1,16 @@
 """bgplb-firewall.service, which restores the added nftables and iptables rules, and its installation."""
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from collections.abc import Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
+from typing import TypeVar
 
 from dataplane.errors import DataplaneError
 from dataplane.nft.handshakes import Handshakes
 from fsm.ports import Clock
 from orchestrator.site import firewall
 
+T = TypeVar("T")
 POLL_S, RETRY_S = 0.25, 5.0
 
 
@@ -29,9 +31,8 @@ async def watch(etc: Path, clock: Clock, log: Callable[[str], None], namespace: 
             await clock.sleep(POLL_S)
 
 
-@asynccontextmanager
-async def paused(etc: Path) -> AsyncIterator[None]:
-    """Stop the service while the block changes rules. Afterwards it runs if, and only if, a rule needs it.
+async def while_paused(etc: Path, change: Callable[[Path], Awaitable[T]]) -> T:
+    """Stop the service while `change(etc)` changes rules. Afterwards it runs if, and only if, a rule needs it.
 
     Raises DataplaneError and OSError.
     """
@@ -41,7 +42,7 @@ async def paused(etc: Path) -> AsyncIterator[None]:
     if systemd.is_running() and firewall.has_volatile_rules(etc) and await systemd.loaded([unit]):
         await systemd.systemctl("disable", "--quiet", "--now", unit)
     try:
-        yield
+        return await change(etc)
     finally:
         if systemd.is_running() and firewall.has_volatile_rules(etc):
             await systemd.install_units(await systemd.missing_units([unit]))

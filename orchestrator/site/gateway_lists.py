@@ -63,7 +63,7 @@ def _edit_spec(folder: Path, group: str, edit: Callable[[str, yaml.Node, bool], 
     if (folder / name).is_symlink():  # the join endpoint may write to the folder, so root must not follow links in it
         raise ConfigError([Problem(str(folder / name), "", "", "", "is a link; replace it with the file")])
     text = decode(files[name])
-    (spec,) = _specs(_compose(text), group)
+    (spec,) = _specs(compose(text), group)
     files[name] = edit(text, spec, name.endswith(".json")).encode()
     if problems := read_intent(files, str(folder)).problems:
         raise ConfigError(problems)
@@ -74,11 +74,12 @@ def _edit_spec(folder: Path, group: str, edit: Callable[[str, yaml.Node, bool], 
 def remove_from_site(file: Path, gateway: str) -> None:
     """Remove a gateway from a valid site file. Raises OSError."""
     text = decode(file.read_bytes())
-    root = next(node for node in _compose(text) if isinstance(node, yaml.MappingNode))
+    root = next(node for node in compose(text) if isinstance(node, yaml.MappingNode))
     atomic_file.write(file.resolve(), _edited(text, root, gateway, False).encode(), mode=file.stat().st_mode & 0o777)
 
 
-def _compose(text: str) -> Iterable[yaml.Node]:
+def compose(text: str) -> Iterator[yaml.Node]:
+    """Parse YAML or JSON documents into nodes, which know their place in `text`."""
     return yaml.compose_all(text.replace("\t", " "), yaml.SafeLoader)  # JSON may be indented with tabs
 
 

@@ -1,7 +1,4 @@
-"""Derives the certificates and host bundles of a site from its site file and manifests.
-
-A host bundle is one file with the names, addresses, certificates and manifests that a host needs.
-"""
+"""Derives the certificates and host bundles of a site from its site file and manifests."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -17,7 +14,6 @@ from orchestrator.intent.loader import Intent
 from orchestrator.pki.authority import CA
 from orchestrator.site.description import Site
 from orchestrator.site.etcd.settings import member_name
-from orchestrator.site.etcd.state import check_members as check_members
 from orchestrator.site.etcd.state import member_options
 from orchestrator.site.host_bundle import (
     MANIFEST_NAME,

@@ -1,7 +1,4 @@
-"""Installs a host bundle's files, preserving local modifications.
-
-A host bundle is one file with the names, addresses, certificates and manifests that a host needs.
-"""
+"""Installs a host bundle's files, preserving local modifications."""
 
 import errno
 import pwd

@@ -1,8 +1,11 @@
-"""Reads the addresses and routes from which `init` and `join` derive their defaults. Raises DataplaneError."""
+"""Reads the addresses, routes and ports from which the setup workflows derive their choices. Raises DataplaneError."""
 
+import asyncio
+import errno
 import json
+import socket
 from contextlib import closing, suppress
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
@@ -34,3 +37,26 @@ async def uplink(*destinations: str) -> Uplink | None:
             router = route.get("gateway")
             return Uplink(route["prefsrc"], (router,) if router and not ip_address(router).is_link_local else ())
     return None
+
+
+def resolve(host: str) -> set[IPv4Address | IPv6Address]:
+    """Return the IP addresses of a host name or address. Raises OSError."""
+    return {ip_address(each[4][0]) for each in socket.getaddrinfo(host, None)}
+
+
+def is_port_in_use(port: int) -> bool:
+    """Return whether a program on this host has this TCP port."""
+    try:
+        socket.create_server(("", port)).close()
+    except OSError as error:
+        return error.errno == errno.EADDRINUSE
+    return False
+
+
+async def accepts_connections(address: str, port: int, timeout_s: float) -> bool:
+    """Return whether a TCP connection to the port succeeds in time."""
+    with suppress(OSError):  # includes TimeoutError
+        async with asyncio.timeout(timeout_s):
+            (await asyncio.open_connection(address, port))[1].close()
+            return True
+    return False

@@ -1,17 +1,24 @@
-"""Checks, before `init` or `join` changes anything, that the host has the programs and that its etcd is unused."""
+"""Checks, before `init` or `join` changes anything, this host's programs, etcd, ports and networks."""
 
 import re
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 from dataplane.errors import ProgramMissing
+from dataplane.host.networks import host_networks
 from dataplane.host.programs import path_of
 from fsm.ports import Clock
-from orchestrator.site.systemd import show
+from orchestrator.agents import host_conflicts
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site import address_plan, firewall, local_network, systemd
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.etcd.settings import CLIENT_PORT, DATA_DIR, PEER_PORT
+from orchestrator.site.host_bundle import UNITS
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import StoreError
 
 BIRD = Path("/usr/sbin/bird")
-ETCD_DATA, ETCD_DEFAULTS = Path("/var/lib/etcd/bgplb"), Path("/etc/default/etcd")
+ETCD_DEFAULTS = Path("/etc/default/etcd")
 STOCK_ETCD = "http://127.0.0.1:2379"
 """The empty etcd that Debian's package starts on installation."""
 
@@ -26,24 +33,77 @@ def check_programs() -> None:
 
 async def runs_other_etcd() -> bool:
     """Whether etcd.service is up without the site's data, as after Debian's package has started it."""
-    return not ETCD_DATA.exists() and await show("etcd", "ActiveState") == "active"
+    return not DATA_DIR.exists() and await systemd.show("etcd", "ActiveState") == "active"
 
 
 async def etcd_in_use(clock: Clock) -> str:
     """Return why this host's etcd.service appears to be in use, such as custom settings or data, or "" if unused."""
-    if ETCD_DATA.exists():
-        return f"{ETCD_DATA} has the data of an earlier site"
+    if DATA_DIR.exists():
+        return f"{DATA_DIR} has the data of an earlier site"
     if ETCD_DEFAULTS.exists() and re.search(rb"(?m)^\s*\w+=[\"']?[^\"'\s]", ETCD_DEFAULTS.read_bytes()):
         return f"{ETCD_DEFAULTS} has settings"
-    for file in (await show("etcd", "FragmentPath,DropInPaths")).split():
+    for file in (await systemd.show("etcd", "FragmentPath,DropInPaths")).split():
         if file.startswith("/etc/") and "/etcd.service" in file and not Path(file).name.startswith("bgplb"):
             return f"{file} configures it"
-    if await show("etcd", "ActiveState") in ("inactive", "failed"):
+    if await systemd.show("etcd", "ActiveState") in ("inactive", "failed"):
         return ""  # its data directory is left alone
-    store = EtcdStore([STOCK_ETCD], clock)
-    try:
-        return "clients have stored data in it" if (await store.status()).revision > 1 else ""
-    except StoreError:
-        return f"it runs, but does not answer at {STOCK_ETCD}"
-    finally:
-        await store.close()
+    with suppress(StoreError):
+        async with aclosing(EtcdStore([STOCK_ETCD], clock)) as store:
+            return "clients have stored data in it" if (await store.status()).revision > 1 else ""
+    return f"it runs, but does not answer at {STOCK_ETCD}"
+
+
+async def check_server(env: SetupEnv, new_port: int | None, kubernetes: bool) -> dict[str, str]:
+    """Check the prerequisites and return the unit files to install. `new_port` is the join port on a first run."""
+    check_programs()
+    if await systemd.show("etcd", "LoadState") != "loaded":
+        raise BgplbError(ExitCode.PREREQUISITE, "etcd.service is missing or masked: install the package etcd-server")
+    fix = "nothing was changed. To use your own etcd, see docs/install-manual.md"
+    if (new_port is not None or await runs_other_etcd()) and (why := await etcd_in_use(env.clock)):
+        raise BgplbError(ExitCode.REFUSED, f"this host's etcd is in use: {why}; {fix}")
+    if new_port is not None:
+        is_stopped = await systemd.show("etcd", "ActiveState") != "active"
+        if is_stopped and any(map(local_network.is_port_in_use, (CLIENT_PORT, PEER_PORT))):
+            text = f"another program uses etcd's TCP port {CLIENT_PORT} or {PEER_PORT}; {fix}"
+            raise BgplbError(ExitCode.REFUSED, text)
+        if new_port in (CLIENT_PORT, PEER_PORT) or local_network.is_port_in_use(new_port):
+            raise BgplbError(ExitCode.REFUSED, f"TCP port {new_port} is in use; choose another with --port")
+    own = systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE
+    control = ("etcd",) if kubernetes else UNITS["orchestrator"]
+    return await systemd.missing_units((*control, *UNITS["edge-agent"], *own))
+
+
+async def plan_tunnels(env: SetupEnv) -> int:
+    """Check that a new server leaves this host's networks and ports alone, and return its first WireGuard port.
+
+    Raises BgplbError.
+    """
+    networks = host_networks()
+    ranges = address_plan.free_ranges(networks)
+    if found := list(address_plan.overlaps(ranges, networks)):
+        fix = "so does every alternative. Nothing was changed: see docs/install-manual.md"
+        raise BgplbError(ExitCode.REFUSED, f"{'; '.join(found)} of this host, and {fix}")
+    _refuse(*host_conflicts.routing_port_conflicts(edge=True))
+    if (port := address_plan.free_port_base(await firewall.listing(), local_network.addresses())) is None:
+        text = f"WireGuard needs {address_plan.PORT_BLOCK} free UDP ports in a row above {address_plan.PORT_BASE}"
+        raise BgplbError(ExitCode.REFUSED, f"{text}. Nothing was changed: free them, and run this again")
+    for path, prefix in address_plan.changed(ranges).items():
+        env.report(f"this host uses a part of {address_plan.DEFAULTS[path]}, so tunnel.{path} is {prefix}")
+    if port != address_plan.PORT_BASE:
+        env.report(f"this host uses UDP ports from {address_plan.PORT_BASE} on, so tunnel.portBase is {port}")
+    return port
+
+
+def check_gateway(env: SetupEnv, ranges: dict[str, str]) -> None:
+    """Raise BgplbError if this host uses a part of the site's `ranges`, or anything else that a gateway needs."""
+    if found := list(address_plan.overlaps(ranges, host_networks())):
+        fix = "set a free range under spec.tunnel in the server's manifests/gateways.yaml, and run this again"
+        raise BgplbError(ExitCode.REFUSED, f"{'; '.join(found)} of this host. Nothing was changed: {fix}")
+    _refuse(*host_conflicts.routing_port_conflicts(edge=False), *host_conflicts.responder_conflicts())
+    for text in host_conflicts.session_port_conflicts():
+        env.report(f"warning: {text}")
+
+
+def _refuse(*found: str) -> None:
+    if found:
+        raise BgplbError(ExitCode.REFUSED, f"{'; '.join(found)}. Nothing was changed: free that, and run this again")

@@ -17,7 +17,8 @@ from orchestrator.pki.folder import Folder
 from orchestrator.site import install
 from orchestrator.site.description import Decider
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
-from orchestrator.site.server import SITE_FILE, Server
+from orchestrator.site.gateway_lists import compose
+from orchestrator.site.server import PKI, SITE_FILE, Server
 
 _RESTARTS = {"etcd.env": "etcd", "orchestrator.yaml": "bgplb-orchestrator", "edge-agent.yaml": "bgplb-edge-agent"}
 
@@ -36,7 +37,7 @@ def relocate(etc: Path, old: Server, new: Decider, now: datetime, days: int) -> 
     if record := install.read_record(etc):
         units = {unit for name, unit in _RESTARTS.items() if etc / name in texts}
         install.write_record(etc, replace(record, restart=tuple(sorted({*record.restart, *units}))))
-    with (pki := Folder(site.with_name("pki"))).alone():
+    with (pki := Folder(etc / PKI)).alone():
         pki.issue(pki.authority(now, days), member_name(new.name), tuple(dict.fromkeys((new.address, new.public))))
     for path, text in texts.items():
         status = path.stat()
@@ -46,7 +47,7 @@ def relocate(etc: Path, old: Server, new: Decider, now: datetime, days: int) -> 
 
 def _site_text(file: Path, new: Decider) -> str:
     text = decode(file.read_bytes())
-    (host,) = next(_lists(next(_documents(text)), "orchestrators")).value
+    (host,) = next(_lists(next(compose(text)), "orchestrators")).value
     fields = new.model_dump(exclude_defaults=True)
     entry = yaml.safe_dump(fields, sort_keys=False, default_flow_style=bool(host.flow_style), width=1000).strip()
     end = (host if host.flow_style else host.value[-1][1]).end_mark.index
@@ -65,7 +66,7 @@ def _manifests(old: Server, new: Decider) -> dict[Path, str]:
     for name, data in files.items():
         try:
             text = decode(data)
-            edits = [edit for document in _documents(text) for edit in _edits(document, changes)]
+            edits = [edit for document in compose(text) for edit in _edits(document, changes)]
         except (YamlError, yaml.YAMLError, RecursionError):
             continue  # reported below, unless the orchestrator skips the file
         if edits:
@@ -77,10 +78,6 @@ def _manifests(old: Server, new: Decider) -> dict[Path, str]:
         if (old.manifests / name).is_symlink():  # the join endpoint may write to the folder
             raise ValueError(f"{old.manifests / name} is a link and names the old address; replace it with the file")
     return {old.manifests / name: text for name, text in texts.items()}
-
-
-def _documents(text: str) -> Iterator[yaml.Node]:
-    return yaml.compose_all(text.replace("\t", " "), yaml.SafeLoader)  # JSON may be indented with tabs
 
 
 def _lists(node: yaml.Node, name: str) -> Iterator[yaml.SequenceNode]:

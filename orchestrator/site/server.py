@@ -11,7 +11,14 @@ from orchestrator.site.description import Decider, Join, Site
 from orchestrator.site.host_bundle import MANIFESTS, as_yaml
 
 SITE_FILE, RECORDS, GROUP_FILE = "site/site.yaml", "join", f"{MANIFESTS}/gateways.yaml"
+PKI = "site/pki"
 """Paths within the configuration directory."""
+ROOT_LOGIN = "etcd-root.yaml"
+"""The configuration that logs in to etcd as root, next to the site file."""
+DISTRIBUTE_MANIFESTS = (
+    "the other orchestrators need the changed manifests: run 'bgplb site apply /etc/bgplb/site/site.yaml', "
+    "then 'bgplb site join' on each of them"
+)
 GATEWAY_LABEL = f"{GROUP}/gateway"
 LABEL_COMMAND = f"kubectl label node NODE {GATEWAY_LABEL}=true"
 

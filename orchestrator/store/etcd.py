@@ -224,6 +224,8 @@ class EtcdStore:
         await self._keepalive.close()
         await self._members.close()
 
+    aclose = close  # for contextlib.aclosing
+
     async def _range(self, what: str, request: pb.RangeRequest) -> pb.RangeResponse:
         def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.RangeResponse]:
             return member.kv.Range(request, metadata=metadata, timeout=timeout_s)

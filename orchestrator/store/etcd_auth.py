@@ -137,6 +137,8 @@ class EtcdAuth:
         """Close all connections."""
         await self._members.close()
 
+    aclose = close  # for contextlib.aclosing
+
 
 def _send(
     auth: "rpc.AuthAsyncStub", step: Step, passwords: Mapping[str, str], metadata: Metadata, timeout_s: float

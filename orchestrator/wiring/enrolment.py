@@ -1,6 +1,7 @@
 """Assembles both sides of certificate enrolment in Kubernetes: the signer, and the client on each node."""
 
 import asyncio
+from contextlib import aclosing
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -34,11 +35,9 @@ async def enroller(
     async def admit(node: str) -> None:
         login = read_login(etcd)
         access = await EtcdAuth.connect(etcd.endpoints, clock, login.tls, login.username, login.password)
-        try:
+        async with aclosing(access):
             for step in auth.steps(await access.read(), [auth.agent(Keys(etcd.prefix), "node", node)], ()):
                 await access.do(step, {})
-        finally:
-            await access.close()
 
     ca = Authority(CA, today(), LIFETIME.days, (etcd.ca.read_bytes(), read_secret(authority)))
     signer = Enroller(api, clock, ca, admit, today, namespace)

@@ -9,7 +9,7 @@ import os
 import shutil
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -109,12 +109,9 @@ class FirstStart:
             async with open_cluster([endpoint], self._clock, Login(self._tls("member"))) as unknown_user:
                 if not await unknown_user.may_read("health", local=True):
                     return ""
-            access = await EtcdAuth.connect([endpoint], self._clock, self._tls(auth.ROOT))
-            try:
+            async with aclosing(await EtcdAuth.connect([endpoint], self._clock, self._tls(auth.ROOT))) as access:
                 for step in () if access.enabled else auth.steps(await access.read(), principals, (), enable=True):
                     await access.do(step, {})
-            finally:
-                await access.close()
         except StoreError as error:
             return str(error)
         return "the users are created"

@@ -14,10 +14,10 @@ from dataplane.host.sockets import Listener
 from fsm.records import HealthCheck, Identity
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.cli.environment import Environment
-from orchestrator.cli.expose import networks, server
 from orchestrator.cli.main import app
 from orchestrator.intent.example import example_manifests
 from orchestrator.intent.folder import read_now
+from orchestrator.site.expose import networks, server
 from orchestrator.store.port import Put
 from orchestrator.store.records import encode
 from tests.cli.stand_ins import KEYS, InstantClock

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.cli.environment import CliError
-from orchestrator.cli.server_address import after_move, new_location
+from orchestrator.cli.init import after_move
 from orchestrator.config.problems import ConfigError
 from orchestrator.pki.folder import Folder
 from orchestrator.site.backup.archive import unpack
@@ -17,6 +17,7 @@ from orchestrator.site.gateway_lists import valid_manifests
 from orchestrator.site.local_network import Uplink
 from orchestrator.site.relocation import relocate
 from orchestrator.site.server import read_server, server_of
+from orchestrator.site.setup.addresses import new_location
 from tests.compat.backup_samples import ADDRESS as OLD
 from tests.compat.backup_samples import CURRENT
 

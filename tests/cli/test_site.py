@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import yaml
@@ -21,13 +22,13 @@ from dataplane.host import atomic_file
 from orchestrator.cli.config import model_of
 from orchestrator.cli.environment import CliError, Environment, Exit
 from orchestrator.cli.main import app
-from orchestrator.cli.site_join import read_machine
 from orchestrator.config.files import load, parse
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.intent.folder import read_now
 from orchestrator.pki.folder import Folder
 from orchestrator.site.host_bundle import File, Machine, files_of
 from orchestrator.site.install import RECORD, Change, Foreign, carry_out, compare
+from orchestrator.site.setup.bundle import read_machine
 from tests.docs.pages import read_page
 
 ETC = Path("/etc/bgplb")
@@ -39,7 +40,7 @@ SITE, MANIFESTS = INSTALL.section("2. Describe the site").blocks("yaml")
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The description of docs/install-hosts.md with its manifests; no etcd answers."""
-    monkeypatch.setattr("orchestrator.cli.site.listening", lambda machines, port: {one.name: False for one in machines})
+    monkeypatch.setattr("orchestrator.site.etcd.members.accepts_connections", AsyncMock(return_value=False))
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "web.yaml").write_text(MANIFESTS)
     (tmp_path / "site.yaml").write_text(SITE)

@@ -28,6 +28,7 @@ ADAPTERS = (
     "orchestrator/daemon/http.py",
     "orchestrator/site/join/client.py",
     "orchestrator/site/join/endpoint.py",
+    "orchestrator/site/local_network.py",
 )
 # In a package of adapters, these only compute.
 PURE = ("dataplane/diff*.py", "dataplane/model.py", "dataplane/errors.py")
@@ -75,7 +76,7 @@ BANS = (
         "is left to chance",
         "take the value, or what makes it, as a parameter",
         ("random.", "secrets.", "os.urandom", "uuid.uuid1", "uuid.uuid4"),
-        ("dataplane/*.py", *OUTERMOST),
+        ("dataplane/*.py", "orchestrator/site/setup/tokens.py", *OUTERMOST),
     ),
     Ban(
         "opens a socket",

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
@@ -13,21 +13,21 @@ import typer
 from typer.core import TyperGroup
 
 from fsm.listing import few
-from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
-from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
-from orchestrator.cli.expose import adding, removal, selection, server
-from orchestrator.cli.expose.folder import Folder, locate, locked, render
-from orchestrator.cli.expose.networks import site_networks
-from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome
+from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome, polls
 from orchestrator.cli.expose.report import report, rows, shared_source_warning
-from orchestrator.cli.host_setup import OpenFirewallOption
+from orchestrator.cli.host_setup import OpenFirewallOption, reporting
 from orchestrator.cli.output import Format, structured, table
 from orchestrator.cli.status import OutputOption
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import status_now
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
+from orchestrator.site.expose import adding, removal, selection, server
+from orchestrator.site.expose.folder import locate, locked, render
+from orchestrator.site.expose.networks import site_networks
 
 
 class _AddByDefault(TyperGroup):
@@ -89,7 +89,7 @@ def _user_input() -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        raise CliError(Exit.BAD_INPUT, str(error)) from error
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
 
 
 @app.command()
@@ -154,7 +154,7 @@ def add(
       bgplb expose 10000-10100/udp --to 192.168.1.30 --check host
       bgplb expose 22/tcp --to 192.168.1.20 --address 203.0.113.11
     """
-    env = environment(ctx)
+    env = reporting(environment(ctx))
     with _user_input():
         ranges = exposures.parse_port_list(ports)
         settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
@@ -186,10 +186,10 @@ def add(
     specs = [each.spec for each in changes]
     if wait and not edges.gateways:
         labels = ", ".join(spec.port_mappings[0].label for spec in specs)
-        raise CliError(Exit.CHECK_FAILED, f"{labels} is not served until a gateway joins")
+        raise BgplbError(ExitCode.CHECK_FAILED, f"{labels} is not served until a gateway joins")
     if wait:
         results = await_outcomes(env, config, specs, wait)
-        adding.undo_if_in_use(folder.path, changes, results)
+        adding.undo_if_in_use(folder.path, changes, [each.faults for each in results])
         report(list(zip(specs, results, strict=True)), edges, own)
 
 
@@ -208,9 +208,9 @@ def list_(
     with locked(locate(env, manifests)) as folder:
         pools = [pool for pool in folder.intent.pools if pool.port_mappings]
     try:
-        status = status_now(env, None, config, None) if pools else {}
-    except CliError as error:
-        status = {}
+        status = status_now(env, None, config, None) if pools else None
+    except BgplbError as error:
+        status = None
         print(f"warning: the state is unknown: {error}", file=sys.stderr)
     entries = [row for pool in pools for row in rows(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN))]
     if not structured({"schema": 1, "exposures": entries}, output):
@@ -249,59 +249,22 @@ def remove(
       bgplb expose remove 80,443/tcp
       bgplb expose remove 22/tcp --address 203.0.113.11
     """
-    env = environment(ctx)
+    env = reporting(environment(ctx))
     path = locate(env, manifests)
     with _user_input():
         named = re.fullmatch(r"(?=.*[a-z])[-a-z0-9]+", ports) is not None
         ranges = [] if named else exposures.parse_port_list(ports)
         public = exposures.parse_address("--address", address)
         versions = [exposures.ip_version([public], ipv6=ipv6)] if public or ipv6 else [4, 6]
-    running = removal.running_pools(env, config) if wait else []
-    with locked(path) as folder:
-        stated = {pool.name: pool for pool in folder.intent.pools}
-        pools = ({pool.name: pool for pool in running} | stated).values()  # a pool may outlive its manifest
-        request = None if named else _request(env, folder.group(group), ranges, public, versions)
-        doomed = request.select(pools) if request else selection.by_name(ports, pools)
-        _delete(folder, doomed)
-    if any(pool.name in stated for pool in doomed):
-        server.note_other_orchestrators(env)
-    names = {pool.name for pool in doomed}
+    selector = removal.Selector(ports if named else None, ranges, group, public, versions)
+    done = removal.delete_manifests(env, path, selector, removal.running_pools(env, config) if wait else [])
     if wait:
-        groups = {request.group} if request else {pool.gateway_ref for pool in doomed}
-        edges = [
-            x.name for each in folder.intent.edge_gateways if each.name in groups or not groups for x in each.edges
-        ]
-        removal.await_removal(
-            env, config, path, wait, names=names | ({ports} if named else set()), request=request, edges=edges
-        )
-        print(f"{ports} is {'no longer' if doomed else 'not'} exposed")
+        removal.await_removal(env, config, done, polls(env, config, wait), wait)
+        print(f"{ports} is {'no longer' if done.deleted else 'not'} exposed")
     else:
         print(f"no manifest exposes {ports}; not checked whether the edge has closed it")
-    closed = [Ports(x.protocol, x.port, x.end_port) for pool in doomed for x in pool.port_mappings]
-    if others := selection.same_numbers([*ranges, *closed], [pool for pool in pools if pool.name not in names]):
+    closed = [Ports(x.protocol, x.port, x.end_port) for pool in done.deleted for x in pool.port_mappings]
+    if others := selection.same_numbers([*ranges, *closed], done.remaining):
         print(f"note: still exposed: {few(map(str, others))}", file=sys.stderr)
-    for forward in (each for pool in doomed for each in pool.forwards if not each.to):
+    for forward in (each for pool in done.deleted for each in pool.forwards if not each.to):
         print(f"If you opened {forward.target}/{forward.protocol} in the gateways' firewalls, you can close it again.")
-
-
-def _request(
-    env: Environment, group: EdgeGatewaySpec, ranges: Sequence[Ports], address: str, versions: Sequence[int]
-) -> selection.Request:
-    own = server.edge_addresses(env)
-    known = own | {edge.endpoint for edge in group.edges}
-    return selection.Request(ranges, group.name, server.as_seen(address, group, own), versions, known)
-
-
-def _delete(folder: Folder, pools: Sequence[PoolSpec]) -> None:
-    """Delete the manifests of these pools. One that has none left must be a single port forward too."""
-    stated = [pool for pool in pools if pool in folder.intent.pools]
-    retained = folder.intent.retained()
-    for pool in (pool for pool in pools if pool not in stated):
-        if file := retained.get(("EIPPool", pool.name)):
-            raise CliError(Exit.REFUSED, f"{folder.path / file} keeps {pool.name} in force; move it out of the folder")
-        if not exposures.is_single(pool):
-            text = f"{pool.name} has no manifest, and is not just this exposure"
-            raise CliError(Exit.REFUSED, f"{text}; 'bgplb manifests apply --prune' deletes it")
-    folder.delete_all(stated)
-    for pool in stated:
-        print(f"{folder.file_of(pool.name)}: deleted")

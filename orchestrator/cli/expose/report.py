@@ -6,8 +6,8 @@ from dataclasses import asdict, replace
 
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import HOST, NO_CHECK
-from orchestrator.cli.environment import CliError, Exit
 from orchestrator.cli.expose.progress import Outcome, State, check_text
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
 
 _BANS = "so a few failed logins lock out everyone. Exempt the gateways in PerSourcePenaltyExemptList, fail2ban and ufw"
@@ -22,7 +22,7 @@ _SHARED_SOURCE = {
 
 
 def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, own: Collection[str]) -> None:
-    """Print whether port forwards work, and how to fix their faults. Raises CliError unless all of them work.
+    """Print whether port forwards work, and how to fix their faults. Raises BgplbError unless all of them work.
 
     `own` are the edge's addresses, if they are known.
     """
@@ -51,7 +51,7 @@ def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, 
     if failed := [(spec, result) for spec, result in results if result.state is not State.SERVED]:
         down = any(result.state is State.DOWN for _, result in failed)
         lines = [line for spec, result in failed for line in _failure(spec, group, result)]
-        raise CliError(Exit.CHECK_FAILED if down else Exit.TIMED_OUT, "\n".join(lines))
+        raise BgplbError(ExitCode.CHECK_FAILED if down else ExitCode.TIMED_OUT, "\n".join(lines))
 
 
 def shared_source_warning(spec: PoolSpec) -> str:

@@ -1,23 +1,30 @@
-"""Collects a running server's state for a backup."""
+"""Collects a running server's state for a backup, and checks that it could be restored."""
 
+import asyncio
 import errno
 import grp
 import os
 import pwd
 import stat
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import aclosing, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
 from dataplane.host.atomic_file import NO_LINK
 from fsm.wording import shown
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site import firewall
+from orchestrator.site.backup import archive
 from orchestrator.site.backup.archive import FORMAT, MAX_BYTES, Backup, Entry, EtcdContent, Header, manifest_problem
-from orchestrator.site.backup.restore import PROGRESS
+from orchestrator.site.backup.restore import PROGRESS, require_finished
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.errors import expected_errors
+from orchestrator.site.etcd.users import root_access
 from orchestrator.site.join.access import KEYS, Access
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import RECORDS, Server
+from orchestrator.site.setup.host import exclusive, require_server, today
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import KeyValue, Refused
 from orchestrator.version import build_version
@@ -29,6 +36,25 @@ MAX_DEPTH = 16
 Warn = Callable[[str], None]
 
 
+@contextmanager
+def backup_of(env: SetupEnv, destination: str) -> Iterator[tuple[str, bytes]]:
+    """Yield the server's name and its packed backup. Other setup commands wait until the block has saved it."""
+    with expected_errors():
+        if len(require_server(env).site.orchestrators) > 1:
+            text = "this site has several etcd members; back it up as in docs/operations.md#backup-and-restore"
+            raise BgplbError(ExitCode.REFUSED, text)
+        with exclusive(env):
+            require_finished(env.etc)
+            server, access = require_server(env), root_access(env)
+            backup = collect(env.etc, server, access, today(env), lambda text: env.progress(f"warning: {text}"))
+            try:
+                archive.unpack(data := archive.pack(asyncio.run(backup)))
+            except archive.BadBackup as error:
+                text = f"{destination} was not written, because the backup could not be restored: {error}"
+                raise BgplbError(ExitCode.CHECK_FAILED, text) from error
+            yield server.name, data
+
+
 async def collect(etc: Path, server: Server, access: Access, now: datetime, warn: Warn) -> Backup:
     """Read the server's files and etcd. The caller must keep other setup commands out. Raises OSError, StoreError.
 
@@ -36,21 +62,15 @@ async def collect(etc: Path, server: Server, access: Access, now: datetime, warn
     and are read last: the leader applies a manifest that is newer than etcd.
     """
     with Registry(etc / RECORDS).locked() as records:
-        etcd = EtcdContent(durable_keys(await _list(access)), await access.roles_by_user())
+        async with aclosing(EtcdStore(access.endpoints, access.clock, access.tls)) as store:
+            keys = durable_keys((await store.list(KEYS.prefix)).items)
+        etcd = EtcdContent(keys, await access.roles_by_user())
         files = _read_files(etc, warn)
     if KEYS.meta not in etcd.keys and not (server.kubernetes and records.cluster is None):
         raise Refused("etcd is empty, so there is nothing to back up; 'bgplb status' says why")
     if problem := "" if server.kubernetes else manifest_problem(files):
         warn(f"a restore will stop until you correct this manifest: {problem}")
     return Backup(Header(FORMAT, build_version(), now.replace(microsecond=0), not problem), etcd, files)
-
-
-async def _list(access: Access) -> Iterable[KeyValue]:
-    store = EtcdStore(access.endpoints, access.clock, access.tls)
-    try:
-        return (await store.list(KEYS.prefix)).items
-    finally:
-        await store.close()
 
 
 def durable_keys(items: Iterable[KeyValue]) -> dict[str, bytes]:

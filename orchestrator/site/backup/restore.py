@@ -8,7 +8,7 @@ import grp
 import os
 import pwd
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Literal
@@ -93,8 +93,7 @@ async def load_etcd(backup: Backup, access: Access, generation: str, now: dateti
 
     The store's identity is written last. Until then the gateways reject the store, and a repeat loads it again.
     """
-    store = EtcdStore(access.endpoints, access.clock, access.tls)
-    try:
+    async with aclosing(EtcdStore(access.endpoints, access.clock, access.tls)) as store:
         if (found := await store.get(KEYS.meta)) is None:
             counter = Put(KEYS.epoch_counter, encode(next_counter(backup, now)))
             identity = Put(KEYS.meta, encode(next_meta(backup, generation, now)))
@@ -104,8 +103,6 @@ async def load_etcd(backup: Backup, access: Access, generation: str, now: dateti
                     raise Foreign("an orchestrator has initialised etcd during the restore; repeat it with --force")
         elif not read_meta(found.value, found.key).restored_ms:
             raise Foreign("etcd holds data that is not from this backup; to replace it, repeat this with --force")
-    finally:
-        await store.close()
     await access.add_users(backup.etcd.users)
 
 

@@ -1,10 +1,13 @@
 """Adds members to a running etcd cluster. Each starts as a learner, so a failure cannot cost the quorum."""
 
 from collections.abc import Sequence
+from itertools import cycle, islice
+from operator import not_
 
 from fsm.ports import Clock
 from orchestrator.site.description import Decider
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
+from orchestrator.site.waiting import wait_until
 from orchestrator.store.etcd_cluster import ClusterMember, open_cluster, serves
 from orchestrator.store.etcd_login import Login
 from orchestrator.store.port import StoreError
@@ -37,19 +40,17 @@ async def add_member(host: Decider, endpoints: Sequence[str], clock: Clock, root
 
     It resumes an interrupted attempt. Raises TimeoutError with the last obstacle.
     """
-    until_s, turn = clock.now() + ADD_WITHIN_S, 0
-    while True:
-        # Ask the members in turn: a follower forwards a promotion to the leader without the client's identity.
-        turn += 1
+    # Ask the members in turn: a follower forwards a promotion to the leader without the client's identity.
+    members = islice(cycle(endpoints), 1, None)
+
+    async def attempt() -> str:
         try:
-            obstacle = await _step(host, endpoints[turn % len(endpoints)], clock, root)
+            return await _step(host, next(members), clock, root)
         except StoreError as error:  # etcd also refuses changes for 5 s after a member has connected
-            obstacle = str(error)
-        if not obstacle:
-            return
-        if clock.now() >= until_s:
-            raise TimeoutError(obstacle)
-        await clock.sleep(RETRY_S)
+            return str(error)
+
+    if obstacle := await wait_until(clock, attempt, not_, ADD_WITHIN_S, RETRY_S):
+        raise TimeoutError(obstacle)
 
 
 async def _step(host: Decider, endpoint: str, clock: Clock, root: Login) -> str:

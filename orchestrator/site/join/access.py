@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 
 from dataplane.wireguard.keys import parking_key
@@ -37,13 +37,10 @@ class Access:
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[EtcdAuth]:
-        etcd = await EtcdAuth.connect(self.endpoints, self.clock, self.tls)
-        try:
+        async with aclosing(await EtcdAuth.connect(self.endpoints, self.clock, self.tls)) as etcd:
             if not etcd.enabled:
                 raise Refused("etcd's access control is off; 'bgplb init' or 'bgplb site apply' enables it")
             yield etcd
-        finally:
-            await etcd.close()
 
     async def users(self, gateway: str) -> list[str]:
         """Return the gateway's etcd users, whether it joined by token or by host bundle."""
@@ -54,9 +51,7 @@ class Access:
 
     async def grant(self, gateway: str, user: str) -> None:
         """Create `user` with the permissions of the gateway's node agent."""
-        async with self._connected() as etcd:
-            for step in auth.steps(await etcd.read(), [replace(auth.agent(KEYS, "node", gateway), user=user)], ()):
-                await etcd.do(step, {})
+        await self.add_users({user: auth.agent(KEYS, "node", gateway).role})
 
     async def roles_by_user(self) -> dict[str, str]:
         """Return the role of each user that has one of bgplb's roles."""
@@ -93,11 +88,8 @@ class Access:
             for user in await self.users(gateway):
                 await etcd.do(auth.DeleteUser(user), {})
             await etcd.do(auth.DeleteRole(auth.agent(KEYS, "node", gateway).role), {})
-        store = EtcdStore(self.endpoints, self.clock, self.tls)
-        try:
+        async with aclosing(EtcdStore(self.endpoints, self.clock, self.tls)) as store:
             await store.txn((), revocation(gateway))
-        finally:
-            await store.close()
 
 
 def revocation(gateway: str) -> list[Op]:

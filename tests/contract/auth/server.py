@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.site import generate
+from orchestrator.cli.host_setup import reporting
+from orchestrator.client.environment import Environment
 from orchestrator.site.description import Decider, Join
 from orchestrator.site.generate import read
 from orchestrator.site.server import SITE_FILE, site_text
+from orchestrator.site.setup.apply import generate
 from tests.contract.auth.test_join import HOST, invoke
 from tests.contract.store.cluster import EtcdCluster, need_etcd
 
@@ -32,7 +34,7 @@ def cluster_server(etc: Path) -> Iterator[EtcdCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("orchestrator.site.etcd.settings.CLIENT_PORT", int(etcd.endpoints[0].rpartition(":")[2]))
         patch.setattr("orchestrator.site.local_network.addresses", lambda: {HOST})
-        generate(read(file), file)
+        generate(reporting(Environment()), read(file), file)
         (etc / "ca.pem").write_bytes((pki / "ca.pem").read_bytes())
         try:
             etcd.start_all()

@@ -10,8 +10,7 @@ from datetime import UTC, datetime
 import pytest
 
 from orchestrator.cli.environment import Environment, Exit
-from orchestrator.cli.init import root_access
-from orchestrator.cli.site import generate
+from orchestrator.cli.host_setup import reporting
 from orchestrator.daemon.clock import BootClock
 from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import new_key
@@ -19,6 +18,7 @@ from orchestrator.site.backup.archive import EtcdContent, unpack
 from orchestrator.site.backup.restore import Progress, load_etcd, write_files
 from orchestrator.site.description import Decider
 from orchestrator.site.etcd.growth import update_peer_url
+from orchestrator.site.etcd.users import root_access
 from orchestrator.site.generate import read
 from orchestrator.site.install import Foreign
 from orchestrator.site.join.access import KEYS
@@ -27,6 +27,7 @@ from orchestrator.site.join.protocol import Denied, JoinRequest, Token, make_csr
 from orchestrator.site.join.registry import Cluster, Records, Registry
 from orchestrator.site.join.registry import Login as ClusterLogin
 from orchestrator.site.server import SITE_FILE, read_server
+from orchestrator.site.setup.apply import generate
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.etcd_cluster import open_cluster
@@ -59,7 +60,7 @@ def etc(request, tmp_path, monkeypatch):
     flags = f"--cert-file={pki.path}/etcd-server.pem --key-file={pki.path}/etcd-server.key --client-cert-auth=true"
     etcd = EtcdCluster(1, (*flags.split(), f"--trusted-ca-file={etc}/ca.pem"), scheme="https", command=(str(program),))
     monkeypatch.setattr("orchestrator.site.etcd.settings.CLIENT_PORT", int(etcd.endpoints[0].rpartition(":")[2]))
-    generate(read(file), file)
+    generate(reporting(Environment()), read(file), file)
     try:
         etcd.start_all()
         assert invoke(etc, f"etcd bootstrap-auth --edge server --enable --config {etc}/site/etcd-root.yaml")[0] == 0

@@ -17,8 +17,8 @@ import pytest
 from typer.testing import CliRunner
 
 from orchestrator.cli.environment import Environment, Exit
+from orchestrator.cli.host_setup import reporting
 from orchestrator.cli.main import app
-from orchestrator.cli.site import generate
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.folder import read_now
 from orchestrator.pki.authority import Authority
@@ -44,6 +44,7 @@ from orchestrator.site.join.protocol import (
     read_csr,
 )
 from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
+from orchestrator.site.setup.apply import generate
 from orchestrator.store.etcd import EtcdStore, Tls
 from orchestrator.store.port import Refused
 from tests.contract.store.cluster import EtcdCluster, need_etcd
@@ -74,7 +75,7 @@ def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pat
         patch.setattr("orchestrator.site.etcd.settings.CLIENT_PORT", int(cluster.endpoints[0].rpartition(":")[2]))
         patch.setattr("orchestrator.site.preflight.check_programs", lambda: pytest.fail("it would change this host"))
         patch.setattr(install, "_user", lambda name: pwd.getpwuid(os.getuid())[2:4])
-        generate(read(file), file)
+        generate(reporting(Environment()), read(file), file)
         copies = {name: File((pki / name).read_text()) for name in ("ca.pem", "etcd-server.pem")}
         install.carry_out(etc, install.compare(etc, "server", copies))
         try:
@@ -271,7 +272,7 @@ async def test_the_site_file_cannot_revive_a_removed_gateways_certificate(site: 
     before = file.read_text()
     site.callback(file.write_text, before)
     file.write_text(listed := before.replace("gateways: []", "gateways:\n- name: bundled\n  address: 10.10.0.11"))
-    await asyncio.to_thread(generate, read(file), file)
+    await asyncio.to_thread(generate, reporting(Environment()), read(file), file)
     await site.run(f"etcd bootstrap-auth --node bundled --config {file.parent}/etcd-root.yaml")
     store = site.store(*((file.parent / f"pki/bgplb-node-bundled.{kind}").read_text() for kind in ("pem", "key")))
     await store.get(KEYS.meta)

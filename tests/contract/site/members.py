@@ -14,14 +14,14 @@ from typer.testing import CliRunner
 
 from dataplane.host.programs import path_of
 from orchestrator.cli.environment import Environment
-from orchestrator.cli.etcd_site import check_restart
 from orchestrator.cli.main import app
-from orchestrator.cli.site_join import read_machine
 from orchestrator.config.files import parse
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
+from orchestrator.site.etcd.members import check_restart
 from orchestrator.site.host_bundle import files_of
+from orchestrator.site.setup.bundle import read_machine
 from orchestrator.store.connect import read_login
 from orchestrator.store.etcd_cluster import serves
 
@@ -71,7 +71,7 @@ class LoopbackSite:
 
     def join(self, number: int) -> None:
         """Do for etcd what `site join` does."""
-        check_restart(Environment(), read_machine(self.folder / f"machines/orch-{number}.yaml"))
+        asyncio.run(check_restart(Environment(), read_machine(self.folder / f"machines/orch-{number}.yaml")))
         self.install(f"orch-{number}")
         self.stop(number)
         self.start(number)

@@ -15,11 +15,11 @@ from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
 from orchestrator.cli.environment import CliError, Environment
-from orchestrator.cli.etcd_site import listening
 from orchestrator.cli.main import app
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.site.description import Decider
+from orchestrator.site.etcd.members import listening
 from orchestrator.store import discovery
 from orchestrator.store.connect import open_store, read_login
 from orchestrator.store.etcd_cluster import open_cluster
@@ -80,7 +80,7 @@ def doctor(site: LoopbackSite) -> dict[str, str]:
 
 
 def is_open(site: LoopbackSite, number: int, port: int) -> bool:
-    return listening([Decider(name="host", address=site.address(number))], port)["host"]
+    return asyncio.run(listening([Decider(name="host", address=site.address(number))], port))["host"]
 
 
 def wait_open(site: LoopbackSite, number: int, port: int) -> None:

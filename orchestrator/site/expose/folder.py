@@ -1,6 +1,5 @@
-"""Edits the manifest folder for `bgplb expose`, one whole file at a time. All functions raise CliError."""
+"""Edits the manifest folder for `bgplb expose`, one whole file at a time. All functions raise BgplbError."""
 
-import fcntl
 import os
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -9,9 +8,11 @@ from pathlib import Path
 import yaml
 
 from dataplane.host import atomic_file
+from dataplane.host.folder_lock import locked_folder
 from fsm.listing import few
 from fsm.records import EdgeGatewaySpec, PoolSpec
-from orchestrator.cli.environment import CliError, Environment, Exit
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
@@ -30,42 +31,35 @@ def locate(env: Environment, given: Path | None) -> Path:
     if given is not None:
         return given
     file = env.etc / "orchestrator.yaml"
-    if os.access(env.etc / SITE_FILE, os.R_OK) and not file.exists() and _serves_cluster(env):
-        raise CliError(Exit.REFUSED, "this server's pools are in Kubernetes; create a Service as in docs/services.md")
-    if not os.path.exists(file):  # noqa: PTH110 - Path.exists raises if access is denied
-        raise CliError(Exit.PREREQUISITE, f"{file} not found: run this as root on the server, or give --manifests")
     try:
+        server = read_server(env.etc) if os.access(env.etc / SITE_FILE, os.R_OK) and not file.exists() else None
+        if server is not None and server.kubernetes:
+            text = "this server's pools are in Kubernetes; create a Service as in docs/services.md"
+            raise BgplbError(ExitCode.REFUSED, text)
+        if not os.path.exists(file):  # noqa: PTH110 - Path.exists raises if access is denied
+            text = f"{file} not found: run this as root on the server, or give --manifests"
+            raise BgplbError(ExitCode.PREREQUISITE, text)
         folder = load(file, OrchestratorConfig).manifests
     except ConfigError as error:
-        raise CliError(Exit.BAD_INPUT, str(error)) from error
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
     if folder is None:
         text = f"{file} names no manifest folder; in Kubernetes, create an EIPPool as in docs/expose.md"
-        raise CliError(Exit.REFUSED, text)
+        raise BgplbError(ExitCode.REFUSED, text)
     return folder
-
-
-def _serves_cluster(env: Environment) -> bool:
-    try:
-        return (server := read_server(env.etc)) is not None and server.kubernetes
-    except ConfigError as error:
-        raise CliError(Exit.BAD_INPUT, str(error)) from error
 
 
 @contextmanager
 def locked(path: Path) -> Iterator["Folder"]:
     """Read the folder under a lock, so that two commands cannot take the same port or pool address."""
     try:
-        with ExitStack() as stack:
-            descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            stack.callback(os.close, descriptor)
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with locked_folder(path):
             yield Folder(path)
     except PermissionError as error:
-        raise CliError(Exit.PREREQUISITE, f"{error.filename}: {error.strerror}; run this as root") from error
+        raise BgplbError(ExitCode.PREREQUISITE, f"{error.filename}: {error.strerror}; run this as root") from error
     except OSError as error:
-        raise CliError(Exit.BAD_INPUT, f"{error.filename}: {error.strerror}") from error
+        raise BgplbError(ExitCode.BAD_INPUT, f"{error.filename}: {error.strerror}") from error
     except FolderUnreadable as error:
-        raise CliError(Exit.BAD_INPUT, f"{path}: {error}") from error
+        raise BgplbError(ExitCode.BAD_INPUT, f"{path}: {error}") from error
 
 
 def render(document: Json) -> str:
@@ -84,7 +78,7 @@ class Folder:
     def _validated(self, files: dict[str, bytes]) -> Intent:
         intent = read_intent(files, str(self.path), skipped=self._skipped, cache=self._cache)
         if not intent.ok:
-            raise CliError(Exit.BAD_INPUT, "\n".join(map(str, intent.problems)))
+            raise BgplbError(ExitCode.BAD_INPUT, "\n".join(map(str, intent.problems)))
         return intent
 
     def group(self, name: str | None) -> EdgeGatewaySpec:
@@ -92,7 +86,7 @@ class Folder:
         found = [group for group in self.intent.edge_gateways if name in (None, group.name)]
         if len(found) != 1:
             known = few(group.name for group in self.intent.edge_gateways)
-            raise CliError(Exit.BAD_INPUT, f"--group must name one EdgeGateway of {self.path}: {known}")
+            raise BgplbError(ExitCode.BAD_INPUT, f"--group must name one EdgeGateway of {self.path}: {known}")
         return found[0]
 
     def file_of(self, pool: str) -> Path:
@@ -102,17 +96,13 @@ class Folder:
     def document(self, pool: PoolSpec) -> Json:
         """Return the parsed manifest of a pool that holds a single port forward.
 
-        Raises CliError if the file is a symlink, or if the pool or file holds more, which an edit might destroy.
+        Raises BgplbError if the file is a symlink, or if the pool or file holds more, which an edit might destroy.
         """
         file = self.file_of(pool.name)
         found = [each.value for each in documents(self._files[file.name], keep_ambiguous=True)]
         if not is_single(pool) or len(found) != 1 or found[0]["kind"] != "EIPPool" or file.is_symlink():
-            raise CliError(Exit.REFUSED, f"{file} is not a plain file with just this exposure; edit it by hand")
+            raise BgplbError(ExitCode.REFUSED, f"{file} is not a plain file with just this exposure; edit it by hand")
         return dict(found[0])
-
-    def preview(self, name: str, document: Json) -> PoolSpec:
-        """Return the pool as the leader would accept it if this manifest were saved."""
-        return self.preview_all({name: document})[name]
 
     def preview_all(self, manifests: Mapping[str, Json]) -> dict[str, PoolSpec]:
         """Return the pools as the leader would accept them if these manifests, keyed by pool name, were all saved."""
@@ -122,14 +112,6 @@ class Folder:
     def content(self, name: str) -> bytes | None:
         """Return a pool's file as it was when the folder was read, or None if there was none."""
         return self._files.get(self.file_of(name).name)
-
-    def save(self, name: str, document: Json) -> None:
-        """Create or replace a pool's file atomically."""
-        self.replace_all({name: render(document).encode()})
-
-    def delete(self, pool: PoolSpec) -> None:
-        """Delete a port forward's manifest file, after checking that the remaining files are valid without it."""
-        self.delete_all([pool])
 
     def delete_all(self, pools: Collection[PoolSpec]) -> None:
         """Delete the manifests of all these port forwards, or of none if another file needs or repeats one."""
@@ -141,7 +123,7 @@ class Folder:
         for pool in pools:
             if file := defined.get(("EIPPool", pool.name)):
                 text = f"{self.path / file} also defines {pool.name}, which would keep its ports open"
-                raise CliError(Exit.REFUSED, f"{text}; move that file out of the folder first")
+                raise BgplbError(ExitCode.REFUSED, f"{text}; move that file out of the folder first")
         self.replace_all(dict.fromkeys(pool.name for pool in pools))
 
     def replace_all(self, contents: Mapping[str, bytes | None]) -> None:

@@ -1,6 +1,6 @@
 """Decides which pools `bgplb expose remove` deletes. No I/O.
 
-A request is refused with CliError if a port that it may mean would stay open.
+A request is refused with BgplbError if a port that it may mean would stay open.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -10,7 +10,7 @@ from fsm.listing import few
 from fsm.overlap import meet, span
 from fsm.records import PoolSpec
 from fsm.records.forwarding import PortRule
-from orchestrator.cli.environment import CliError, Exit
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
@@ -51,7 +51,7 @@ class Request:
         return any(self._is_similar(x, found, x.protocol) and self._reaches(found.rule) for x in self.ranges)
 
     def select(self, pools: Collection[PoolSpec]) -> list[PoolSpec]:
-        """Return the pools that expose exactly the requested ports. Raises CliError if that would not close them."""
+        """Return the pools that expose exactly the requested ports. Raises BgplbError if that would not close them."""
         everything = list(open_ports(pools))
         return [pool for ports in self.ranges for pool in self._select(ports, everything, pools)]
 
@@ -63,19 +63,19 @@ class Request:
             numbers = ports.label.removesuffix("/tcp")
             forms = f"{numbers}/tcp, {numbers}/udp or {numbers}/tcp+udp" if similar else f"{numbers}/udp"
             text = f"give the protocol, as in {forms}; exposed: {few(map(str, (*similar, *udp)))}"
-            raise CliError(Exit.BAD_INPUT if similar else Exit.NOT_FOUND, text)
+            raise BgplbError(ExitCode.BAD_INPUT if similar else ExitCode.NOT_FOUND, text)
         if exact:
             if others := [each for each in similar if each not in exact and self._reaches(each.rule)]:
                 text = f"{wanted.label} is exposed more than once; remove each pool by its name"
-                raise CliError(Exit.REFUSED, f"{text}: {few(map(str, (*exact, *others)))}")
+                raise BgplbError(ExitCode.REFUSED, f"{text}: {few(map(str, (*exact, *others)))}")
         elif others := [each for each in similar if not self.address or each.rule.address in ("", self.address)]:
             text = f"no exposure is exactly {wanted.label}; give the pool's name: {few(map(str, others))}"
-            raise CliError(Exit.NOT_FOUND, text)
+            raise BgplbError(ExitCode.NOT_FOUND, text)
         elif self.address:
             for pool in pools:
                 if any(meet(span(self.address), span(prefix)) for prefix in pool.addresses):
                     text = f"{self.address} is an address of the pool {pool.name}, which gets all its ports"
-                    raise CliError(Exit.REFUSED, f"{text}; edit that manifest by hand")
+                    raise BgplbError(ExitCode.REFUSED, f"{text}; edit that manifest by hand")
         return [each.pool for each in exact]
 
     def _is_similar(self, ports: Ports, found: OpenPorts, protocol: str) -> bool:
@@ -102,7 +102,7 @@ def by_name(name: str, pools: Collection[PoolSpec]) -> list[PoolSpec]:
         ]
     if candidates:
         text = f"there is no pool {quoted(name)}; give one of these ports or names: {few(map(str, candidates))}"
-        raise CliError(Exit.NOT_FOUND, text)
+        raise BgplbError(ExitCode.NOT_FOUND, text)
     return []
 
 

@@ -1,35 +1,33 @@
 """What `bgplb expose` reads from and changes on the host that runs it: addresses, ports in use and the firewall."""
 
 import asyncio
-from contextlib import closing, suppress
+from contextlib import suppress
 
 from dataplane.errors import DataplaneError
 from dataplane.host.sockets import listeners, ports_in_use
 from dataplane.nft.firewall import redirected_port
-from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.listing import few
 from fsm.records import EdgeGatewaySpec
 from fsm.records.forwarding import PortMapping
-from orchestrator.cli.environment import CliError, Environment, Exit
-from orchestrator.cli.host_setup import DISTRIBUTE_MANIFESTS, check_firewall
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError
-from orchestrator.site import firewall
-from orchestrator.site.server import read_server
+from orchestrator.site import firewall, local_network
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.server import DISTRIBUTE_MANIFESTS, read_server
+from orchestrator.site.setup.firewall_rules import check_firewall
 
 
-def note_other_orchestrators(env: Environment) -> None:
-    """On a server with further orchestrators, print how to give them the changed manifests."""
+def note_other_orchestrators(env: SetupEnv) -> None:
+    """On a server with further orchestrators, report how to give them the changed manifests."""
     with suppress(ConfigError, OSError):
         if (server := read_server(env.etc)) and len(server.site.orchestrators) > 1:
-            print(f"next: {DISTRIBUTE_MANIFESTS}", flush=True)
+            env.report(f"next: {DISTRIBUTE_MANIFESTS}")
 
 
 def edge_addresses(env: Environment) -> set[str]:
     """Return this host's addresses if it is an edge, otherwise none."""
-    if not (env.etc / "edge-agent.yaml").exists():
-        return set()
-    with closing(RtnetlinkReader()) as reader:
-        return {each.cidr.partition("/")[0] for each in reader.read_addresses(reader.read_links())}
+    return local_network.addresses() if (env.etc / "edge-agent.yaml").exists() else set()
 
 
 def as_seen(address: str, group: EdgeGatewaySpec, own: set[str]) -> str:
@@ -42,24 +40,25 @@ def as_seen(address: str, group: EdgeGatewaySpec, own: set[str]) -> str:
 
 
 def require_free(mapping: PortMapping, own: set[str]) -> None:
-    """Raise CliError if a socket or a foreign NAT rule uses one of the ports. `own` are this host's addresses."""
+    """Raise BgplbError if a socket or a foreign NAT rule uses one of the ports. `own` are this host's addresses."""
     if taken := ports_in_use(mapping, listeners([mapping.protocol])):
         text = f"port {few(map(str, taken))}/{mapping.protocol} is in use on this server"
-        raise CliError(Exit.REFUSED, f"{text} (see 'ss -lnp sport = {taken[0]}'); choose another port or --address")
+        why = f"{text} (see 'ss -lnp sport = {taken[0]}'); choose another port or --address"
+        raise BgplbError(ExitCode.REFUSED, why)
     try:
         ruleset = asyncio.run(firewall.listing())
     except DataplaneError as error:
-        raise CliError(Exit.PREREQUISITE, f"cannot check this server's NAT rules: {error}") from error
+        raise BgplbError(ExitCode.PREREQUISITE, f"cannot check this server's NAT rules: {error}") from error
     addresses = [mapping.address] if mapping.address else [ip for ip in own if (":" in ip) == (mapping.version == 6)]
     if found := redirected_port(ruleset, addresses, mapping.protocol, mapping.ports):
         text = f"port {found[0]}/{mapping.protocol} is in use on this server by the NAT rule {found[1]}"
-        raise CliError(Exit.REFUSED, f"{text}; choose another port or --address")
+        raise BgplbError(ExitCode.REFUSED, f"{text}; choose another port or --address")
 
 
-def open_firewall(env: Environment, *, on_edge: bool) -> None:
+def open_firewall(env: SetupEnv, *, on_edge: bool) -> None:
     if not on_edge:
-        raise CliError(Exit.REFUSED, "--open-firewall changes only this host, which is not an edge; leave it out")
+        raise BgplbError(ExitCode.REFUSED, "--open-firewall changes only this host, which is not an edge; leave it out")
     try:
-        check_firewall(env, (), add=True)
+        asyncio.run(check_firewall(env, (), add=True))
     except DataplaneError as error:
-        raise CliError(Exit.PREREQUISITE, f"the firewall rules could not be added: {error}") from error
+        raise BgplbError(ExitCode.PREREQUISITE, f"the firewall rules could not be added: {error}") from error

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import PortMapping
-from orchestrator.cli.environment import CliError, Exit
-from orchestrator.cli.expose import networks, server
-from orchestrator.cli.expose.folder import Folder, locked, render
-from orchestrator.cli.expose.progress import Outcome
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
+from orchestrator.site.expose import networks, server
+from orchestrator.site.expose.folder import Folder, locked, render
+from orchestrator.status.document import FaultStatus
 
 
 @dataclass(frozen=True)
@@ -94,7 +94,7 @@ def plan(
 ) -> list[Change]:
     """Return a validated change for each exposure, without writing. `own` are this host's addresses if it is an edge.
 
-    `site_networks` is called only if a pool is created. Raises ValueError for bad input, and CliError if a port is
+    `site_networks` is called only if a pool is created. Raises ValueError for bad input, and BgplbError if a port is
     taken.
     """
     target, public = wanted[0].target[0], addresses.public
@@ -115,7 +115,7 @@ def plan(
             document = folder.document(existing)
             if addresses.pool not in ("", current := existing.port_mappings[0].to):
                 text = f"--pool-address: {existing.name} has {current}; to change that, remove the exposure first"
-                raise CliError(Exit.REFUSED, text)
+                raise BgplbError(ExitCode.REFUSED, text)
         else:
             if own and mapping.address in {"", *own}:
                 server.require_free(mapping, own)
@@ -146,13 +146,12 @@ def _pool_address(
 
 
 def _existing(folder: Folder, group: EdgeGatewaySpec, mapping: PortMapping) -> PoolSpec | None:
-    """Return the pool that exposes these ports already. Raises CliError if one exposes only some, or more."""
+    """Return the pool that exposes these ports already. Raises BgplbError if one exposes only some, or more."""
     for pool in (pool for pool in folder.intent.pools if pool.gateway_ref == group.name):
         for other in filter(mapping.overlaps, pool.port_mappings):
             if other.ports != mapping.ports:
-                raise CliError(
-                    Exit.REFUSED, f"{mapping.label} overlaps {other.label} of {pool.name}; remove that first"
-                )
+                text = f"{mapping.label} overlaps {other.label} of {pool.name}; remove that first"
+                raise BgplbError(ExitCode.REFUSED, text)
             return pool
     return None
 
@@ -173,15 +172,15 @@ def save(folder: Folder, changes: Sequence[Change]) -> bool:
     return bool(contents)
 
 
-def undo_if_in_use(path: Path, changes: Sequence[Change], results: Sequence[Outcome]) -> None:
-    """Undo all changes and raise CliError if an edge reports that the port of a new exposure is in use.
+def undo_if_in_use(path: Path, changes: Sequence[Change], faults: Sequence[Sequence[tuple[str, FaultStatus]]]) -> None:
+    """Undo all changes and raise BgplbError if an edge reports that the port of a new exposure is in use.
 
-    The ports of a remote edge cannot be checked before the manifests are written.
+    `faults` has the (host, fault) pairs of each change. A remote edge's ports cannot be checked before saving.
     """
-    faults = (x for each, result in zip(changes, results, strict=True) if each.before is None for x in result.faults)
-    if refusals := [f"{host}: {x['detail']}; {x['fix']}" for host, x in faults if x["kind"] == "in-use"]:
+    of_new = (x for each, found in zip(changes, faults, strict=True) if each.before is None for x in found)
+    if refusals := [f"{host}: {x['detail']}; {x['fix']}" for host, x in of_new if x["kind"] == "in-use"]:
         with locked(path) as folder:
             ours = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]
             folder.replace_all({each.spec.name: each.content_before for each in ours})
         undone = "the manifest was deleted again" if len(changes) == 1 else "all manifests are as before"
-        raise CliError(Exit.REFUSED, "\n".join([*refusals, undone]))
+        raise BgplbError(ExitCode.REFUSED, "\n".join([*refusals, undone]))

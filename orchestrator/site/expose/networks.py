@@ -14,7 +14,8 @@ from dataplane.errors import DataplaneError
 from dataplane.host.networks import host_networks
 from fsm.overlap import meet, span
 from fsm.records import Identity
-from orchestrator.cli.environment import CliError, Environment, Exit, with_store
+from orchestrator.client.environment import Environment, with_store
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
 from orchestrator.store.keys import IDENTITY_KIND, Keys
 from orchestrator.store.port import Store
@@ -50,8 +51,8 @@ def site_networks(env: Environment, config: Path | None, gateways: Collection[st
             for each in (host_networks(learned=False) if on_edge else ())
         ]
     except DataplaneError as error:
-        raise CliError(Exit.PREREQUISITE, f"cannot read this server's networks: {error}") from error
-    with suppress(CliError):  # manifests can be edited while etcd is down
+        raise BgplbError(ExitCode.PREREQUISITE, f"cannot read this server's networks: {error}") from error
+    with suppress(BgplbError):  # manifests can be edited while etcd is down
         for identity in with_store(env, config, partial(_identities, gateways)) if gateways else ():
             found += around(identity.lan_address, f"the gateway {identity.name}")
     return found

@@ -1,0 +1,1 @@
+"""Plans, saves and deletes the port forwards of `bgplb expose`."""

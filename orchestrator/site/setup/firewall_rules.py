@@ -1,0 +1,37 @@
+"""Reports the firewall rules that this host lacks, or adds them."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from orchestrator.site import firewall, firewall_service, systemd
+from orchestrator.site.environment import SetupEnv
+
+_NOT_PERSISTENT = "A reboot clears nft and iptables rules, so also add them to your firewall's configuration."
+
+
+async def check_firewall(env: SetupEnv, openings: Sequence[firewall.Opening], *, add: bool) -> bool:
+    """Report the firewall rules that this host lacks or, with `add`, add them. Returns False if any remain missing."""
+    if add:
+        await _add_rules(env, openings)
+    elif rules := firewall.needed(await firewall.listing(), openings):
+        head = "\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:"
+        env.report("\n    ".join([head, *map(str, rules)]))
+        if not all(rule.persistent for rule in rules):
+            env.report(_NOT_PERSISTENT)
+        return False
+    return True
+
+
+async def _add_rules(env: SetupEnv, openings: Sequence[firewall.Opening]) -> None:
+    async def add(etc: Path) -> list[firewall.Rule]:
+        added = [*await firewall.reopen(etc), *await firewall.move_behind_ufw_rules(etc)]
+        if rules := firewall.needed(await firewall.listing(), openings, ufw_folder=firewall.UFW):
+            await firewall.add(etc, rules)
+        return added + rules
+
+    if rules := await firewall_service.while_paused(env.etc, add):
+        lines = (f"{rule}  # also in {rule.file}" if rule.file else str(rule) for rule in rules)
+        env.report("\n    ".join(["firewall rules added:", *lines]))
+    if firewall.has_volatile_rules(env.etc):
+        restored = f"{systemd.FIREWALL_SERVICE} restores the added rules after a boot or a reload of the firewall"
+        env.report(restored if systemd.is_running() else _NOT_PERSISTENT)

@@ -1,0 +1,172 @@
+"""Makes this host a gateway of a server, with a token."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from birdctl.client import BirdClient
+from birdctl.commands import Bird
+from birdctl.errors import BirdError
+from dataplane.host.networks import host_networks
+from fsm.overlap import aggregate
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.files import load
+from orchestrator.config.node_agent import Lan, NodeAgentConfig
+from orchestrator.config.problems import ConfigError
+from orchestrator.pki.keys import new_key
+from orchestrator.site import address_plan, firewall, install, local_network, preflight, systemd
+from orchestrator.site.description import Decider
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.errors import expected_errors
+from orchestrator.site.etcd import settings
+from orchestrator.site.host_bundle import UNITS, Machine, files_of
+from orchestrator.site.join.client import Client, connect
+from orchestrator.site.join.membership import Membership
+from orchestrator.site.join.protocol import Denied, Token
+from orchestrator.site.server import DISTRIBUTE_MANIFESTS
+from orchestrator.site.setup.bundle import Failure, HealthCheck, install_files, start_units, wait_until_healthy
+from orchestrator.site.setup.firewall_rules import check_firewall
+from orchestrator.site.setup.host import ca_pin, exclusive, host_name, require_unconfigured
+
+_UNITS = (*UNITS["node-agent"], systemd.RENEW_TIMER)
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayOptions:
+    """The arguments of `bgplb join`. An empty one keeps the earlier value, or takes the default."""
+
+    server: Client
+    token: Token | None
+    name: str | None
+    lan_address: str | None
+    targets: tuple[str, ...]
+    open_firewall: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    """What the checks have found out, before anything is changed."""
+
+    member: Membership
+    lan: Lan
+    tunnel_range: str
+    unit_files: dict[str, str]
+
+
+@expected_errors()
+def join_with_token(env: SetupEnv, options: GatewayOptions, failures: HealthCheck) -> str:
+    """Enrol this host, start its services, wait until its tunnel is up, and return its name."""
+    plan = asyncio.run(_plan(env, options))
+    with exclusive(env):
+        passable = asyncio.run(_install(env, options, plan))
+    if not passable:
+        text = "but carries no traffic until you add the firewall rules above"
+        raise BgplbError(ExitCode.CHECK_FAILED, f"{plan.member.name} has joined {options.server}, {text}")
+    wait_until_healthy(env, plan.member.name, lambda: failures() or asyncio.run(_tunnel_down(env)))
+    return plan.member.name
+
+
+async def _plan(env: SetupEnv, options: GatewayOptions) -> _Plan:
+    member, server_ip = await _identity(env, options.server, options.token, options.name)
+    tunnel_range = await _check_with_server(env, member, options.token)
+    lan = await _lan(env, server_ip, options.lan_address, options.targets)
+    preflight.check_programs()
+    return _Plan(member, lan, tunnel_range, await systemd.missing_units((*_UNITS, systemd.RENEW_SERVICE)))
+
+
+async def _install(env: SetupEnv, options: GatewayOptions, plan: _Plan) -> bool:
+    """Enrol and start the services. Returns False if the firewall lacks rules."""
+    lan, bfd = plan.lan, replace(firewall.BFD, tunnel_range=plan.tunnel_range)
+    restart = await _enrol(env, plan.member, options.token, lan)
+    env.report(f"{plan.member.name}: LAN address {lan.address}, ping targets {', '.join(lan.targets) or 'none'}")
+    await systemd.install_units(plan.unit_files)
+    passable = await check_firewall(env, [bfd], add=options.open_firewall)
+    await start_units(env, _UNITS, restart)
+    return passable
+
+
+async def _identity(env: SetupEnv, server: Client, token: Token | None, name: str | None) -> tuple[Membership, str]:
+    """Return this host's identity, which is new unless it has joined before, and the server's IP address."""
+    if (member := Membership.read(env.etc)) is not None:
+        if name not in (None, member.name) or (token is not None and token.pin != ca_pin(env)):
+            text = f"this host has joined {member.server} as {member.name}"
+            raise BgplbError(ExitCode.REFUSED, f"{text}; for another site or name, run 'bgplb reset' first")
+        return replace(member, server=server), await connect(server.host, server.port)
+    if token is None:
+        raise BgplbError(ExitCode.BAD_INPUT, "--token is required: 'bgplb token create' on the server prints one")
+    require_unconfigured(env)
+    name, server_ip = host_name(name), await connect(server.host, server.port)
+    return Membership(server, name, await server.fetch_ca(token.pin), new_key().decode()), server_ip
+
+
+async def _check_with_server(env: SetupEnv, member: Membership, token: Token | None) -> str:
+    """Check the token, the name and the path to etcd without changing anything on either host.
+
+    Returns the IPv4 tunnel range, or "" if the server does not tell it.
+    """
+    reply = await member.request(token, dry_run=True, avoid=address_plan.in_the_way(host_networks()))
+    try:
+        aggregate(reply.ranges.values())
+    except ValueError:
+        raise BgplbError(ExitCode.REFUSED, "the server's tunnel ranges are not IP prefixes") from None
+    if not (env.etc / "node-agent.yaml").exists():
+        preflight.check_gateway(env, reply.ranges)
+    hosts = [Decider.model_validate(each) for each in reply.orchestrators]
+    attempts = (connect(each.public, settings.CLIENT_PORT) for each in hosts)
+    results = await asyncio.gather(*attempts, return_exceptions=True)
+    if len(errors := [each for each in results if isinstance(each, BaseException)]) == len(hosts):
+        raise errors[0]
+    return reply.ranges.get("ipv4", "")
+
+
+async def _lan(env: SetupEnv, server_ip: str, address: str | None, targets: tuple[str, ...]) -> Lan:
+    """Return the gateway's LAN address and ping targets, with defaults for those not given.
+
+    Defaults come from node-agent.yaml if this host still has the address in it, otherwise from the routing table.
+    """
+    with suppress(ConfigError):
+        before = load(env.etc / "node-agent.yaml", NodeAgentConfig).lan
+        if address in (None, before.address) and before.address in local_network.addresses():
+            return Lan(address=before.address, targets=targets or before.targets)
+    # An IPv6 source address is often temporary, so IPv4 is preferred even if the server is reached over IPv6.
+    route = await local_network.uplink(local_network.INTERNET[4] if ":" in server_ip else server_ip, server_ip)
+    if route is not None and address in (None, route.address):
+        return Lan(address=route.address, targets=targets or route.routers)
+    if address is None:
+        raise BgplbError(ExitCode.BAD_INPUT, f"cannot find this host's address towards {server_ip}; give --lan-address")
+    return Lan(address=address, targets=targets)
+
+
+async def _enrol(env: SetupEnv, member: Membership, token: Token | None, lan: Lan) -> tuple[str, ...]:
+    """Get the certificate and install the gateway's files. Returns the services that need a restart."""
+    saved = Membership.read(env.etc)
+    if saved is None:
+        # The key is saved first: if the reply is lost, only this key can claim the name again.
+        install.carry_out(env.etc, install.compare(env.etc, member.name, member.files()))
+    elif saved.key != member.key:
+        raise BgplbError(ExitCode.REFUSED, "another 'bgplb join' ran on this host at the same time; run this again")
+    try:
+        reply = await member.request(token, avoid=address_plan.in_the_way(host_networks()))
+    except Denied:
+        if saved is None:
+            install.uninstall(env.etc)
+        raise
+    if saved is None and len(reply.orchestrators) > 1:
+        env.report(f"next, on the server: {DISTRIBUTE_MANIFESTS}")
+    fields = {"schema": 1, "name": member.name, "role": "node-agent", "orchestrators": reply.orchestrators, "lan": lan}
+    login = {"cert": reply.certificate, "key": member.key}
+    machine = Machine.model_validate({**fields, "ca": member.ca, "login": login})
+    return await install_files(env, machine, files_of(machine, env.etc) | member.files())
+
+
+async def _tunnel_down(env: SetupEnv) -> list[Failure]:
+    """Return a failed check unless this gateway has an established BFD session with an edge."""
+    client = BirdClient(load(env.etc / "node-agent.yaml", NodeAgentConfig).bird.socket, timeout_s=1.0, read_only=True)
+    try:
+        with suppress(BirdError):
+            if any(session.up for session in await Bird(client).bfd_sessions()):
+                return []
+    finally:
+        await client.close()
+    fix = "run 'bgplb doctor' on the server: it names the UDP port that its firewall and its provider's must allow"
+    return [("tunnel", "the tunnel to the server is not up yet", fix)]

@@ -1,0 +1,105 @@
+"""Undoes `init`, `join` or `site join` on this host."""
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Protocol
+
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config import page
+from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.config.files import load
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.daemon import log
+from orchestrator.daemon.network_lock import LOCK_FILE
+from orchestrator.notify import receivers
+from orchestrator.site import firewall, install, systemd
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.errors import expected_errors
+from orchestrator.site.etcd.data_dir import scratch_of
+from orchestrator.site.etcd.settings import DATA_DIR
+from orchestrator.site.host_bundle import MANIFESTS
+from orchestrator.site.server import RECORDS, SITE_FILE, read_server
+from orchestrator.site.setup.host import exclusive
+
+STATE = tuple(Path(parent, name) for parent in ("/var/lib", "/run") for name in ("bgplb", "bgplb-orchestrator"))
+SUSPENDED = "suspended"
+"""The folder in which removing a package notes the units that were enabled (deploy/debian/functions.sh)."""
+
+
+class Cleanup(Protocol):
+    """Removes an agent's kernel state."""
+
+    async def edge(self, config: EdgeAgentConfig) -> object: ...
+    async def node(self, config: NodeAgentConfig) -> object: ...
+
+
+@expected_errors()
+def reset_host(env: SetupEnv, confirm: Callable[[str], bool], cleanup: Cleanup) -> None:
+    """Stop the services and delete all that setup has created, if `confirm` accepts a description of the loss."""
+    record, is_server = install.read_record(env.etc), read_server(env.etc) is not None
+    if record is None and not is_server:
+        env.report("nothing to undo: this host was not set up by 'bgplb init', 'bgplb join' or 'bgplb site join'")
+        return
+    installed = {*record.files, *record.coming} if record else set()
+    has_etcd = "etcd.env" in installed
+    lost = "the site's CA and data" if is_server else "its keys and etcd data" if has_etcd else "its keys"
+    question = f"this stops bgplb on this host and deletes {lost}"
+    if not confirm(question):
+        raise BgplbError(ExitCode.REFUSED, f"{question}; confirm with --yes")
+    forwarding = _forwarding_enabled()
+    with exclusive(env):
+        asyncio.run(_stop(env, has_etcd, cleanup))
+        _delete(env, has_etcd, is_server)
+    env.report("this host is reset" + ("; etcd.service is stopped and disabled" if has_etcd else ""))
+    for name in sorted(forwarding - _forwarding_enabled()):
+        env.report(f"IP forwarding is off again, as before bgplb; if Docker or a VPN needs it: sysctl {name}=1")
+    if record and "node-agent.yaml" in installed:
+        env.report(f"next: on the server, unless you have already: bgplb gateway remove {record.machine}")
+
+
+def _forwarding_enabled() -> set[str]:
+    """Return the names of the IP forwarding sysctls that are on."""
+    names = "net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"
+    files = {name: Path("/proc/sys", *name.split(".")) for name in names}
+    return {name for name, file in files.items() if file.exists() and file.read_text().strip() == "1"}
+
+
+async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
+    """Stop the services, and remove their kernel state, the added firewall rules and the installed units."""
+    units = [systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE]
+    units += [systemd.FIREWALL_SERVICE, *systemd.AGENT_UNITS, "bgplb-orchestrator", *["etcd"] * has_etcd]
+    loaded = await systemd.loaded(units)
+    for unit in loaded:  # in order: a node agent needs BIRD and etcd to hand its pools over
+        await systemd.systemctl("stop", unit)
+    if loaded:
+        await systemd.systemctl("disable", "--quiet", *loaded)
+    log.configure("warning", "console", role="reset", name="")
+    if (file := env.etc / "edge-agent.yaml").exists():
+        await cleanup.edge(load(file, EdgeAgentConfig))
+    if (file := env.etc / "node-agent.yaml").exists():
+        await cleanup.node(load(file, NodeAgentConfig))
+    for error in await firewall.remove_added(env.etc):
+        env.report(f"warning: a firewall rule may remain: {error}")
+    await systemd.remove_units()
+
+
+def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
+    """Delete state and files. The install record goes last, so that an interrupted reset can be repeated."""
+    folders = [*STATE, env.etc / SUSPENDED, *[DATA_DIR, scratch_of(DATA_DIR)] * has_etcd]
+    manifests, site = env.etc / MANIFESTS, (env.etc / SITE_FILE).parent
+    if is_server:
+        folders += [env.etc / RECORDS, site / "pki", site / "machines", site]
+        if manifests.is_dir() and any(manifests.iterdir()):
+            kept = manifests.rename(mkdtemp(prefix=f"{MANIFESTS}.old-", dir=env.etc))
+            env.report(f"the manifests were moved to {kept}")
+        manifests.mkdir(exist_ok=True)
+    for folder in folders:
+        with suppress(FileNotFoundError):
+            shutil.rmtree(folder)
+    for file in (LOCK_FILE, env.etc / receivers.FILE, env.etc / page.FILE):
+        file.unlink(missing_ok=True)
+    install.uninstall(env.etc)

@@ -1,0 +1,111 @@
+"""Rebuilds a server from a backup, with the steps of `bgplb init`."""
+
+import asyncio
+from collections.abc import Callable
+from hashlib import sha256
+from pathlib import Path
+from typing import BinaryIO
+
+from fsm.listing import few
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.pki.authority import OTHERS_DAYS
+from orchestrator.pki.folder import renew_folder
+from orchestrator.site import firewall, install, local_network, preflight, systemd
+from orchestrator.site.backup import archive
+from orchestrator.site.backup.restore import Progress, load_etcd, write_files
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.errors import expected_errors, folder_errors
+from orchestrator.site.etcd.users import root_access
+from orchestrator.site.gateway_lists import valid_manifests
+from orchestrator.site.join.registry import Registry
+from orchestrator.site.server import PKI, RECORDS, Server, server_of
+from orchestrator.site.setup.addresses import move, new_location
+from orchestrator.site.setup.host import exclusive, require_server, require_unconfigured, today
+from orchestrator.site.setup.server import RunningServer, ServerOptions, finish, set_up
+from orchestrator.store.connect import UNIT_USER
+
+
+def read_backup(file: str, stream: BinaryIO | None) -> tuple[archive.Backup, str]:
+    """Return the checked backup in `file`, or in `stream` if that is given, and its SHA-256. Raises BgplbError."""
+    try:
+        with stream or Path(file).open("rb") as source:
+            data = source.read(archive.MAX_BYTES)
+        return archive.unpack(data), sha256(data).hexdigest()
+    except (OSError, archive.BadBackup) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        raise BgplbError(ExitCode.BAD_INPUT, f"{file}: {why}; nothing was changed") from error
+
+
+@expected_errors()
+def restore_server(
+    env: SetupEnv,
+    backup: archive.Backup,
+    digest: str,
+    options: ServerOptions,
+    generation: str,
+    reset: Callable[[], None] | None,
+) -> RunningServer:
+    """Restore `backup`, or complete the interrupted restore of the file with this `digest`.
+
+    `generation` is the new identity of etcd's content. `reset`, if given, removes the site on this host first.
+    """
+    progress = None if reset else Progress.read(env.etc)
+    step = progress.step if progress and progress.digest == digest else ""
+    saved, open_firewall = server_of(env.etc, backup.site()), options.open_firewall
+    current = require_server(env) if step in ("services", "done") else saved
+    location = new_location(current, options.address, options.local_address)
+    if reset:
+        asyncio.run(preflight.check_server(env, None, saved.kubernetes))
+        open_firewall |= (env.etc / firewall.ADDED).exists()  # the reset removes those rules
+        reset()
+    if not step:
+        _require_no_site(env)
+    units = asyncio.run(preflight.check_server(env, None if step else saved.port, saved.kubernetes))
+
+    async def fill_etcd() -> None:
+        await load_etcd(backup, root_access(env), generation, today(env))
+
+    with exclusive(env):
+        made = f"{saved.name}'s backup of {backup.header.created:%Y-%m-%d %H:%M} UTC"
+        if step == "done":
+            env.report(f"{made} is already restored here; to discard all changes since then, give --force")
+        else:
+            env.report(f"restoring {made}")
+        if step in ("", "files"):
+            _write_files(env, backup, digest)
+        server = move(env, current, location) if location else current
+        set_up(env, server, units, None if step == "done" else fill_etcd)
+        Progress(digest, "done").save(env.etc)
+        return finish(env, server, saved, open_firewall=open_firewall)
+
+
+def _require_no_site(env: SetupEnv) -> None:
+
+    if (env.etc / install.RECORD).exists():
+        text = "this host already belongs to a site; nothing was changed. To delete that site here, give --force"
+        raise BgplbError(ExitCode.REFUSED, text)
+    require_unconfigured(env)
+
+
+def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
+    """Write the backup's files for this host's users. Certificates that have aged in the backup are renewed."""
+    asyncio.run(systemd.create_users(UNIT_USER, systemd.JOIN_USER))
+    Progress(digest).save(env.etc)
+    write_files(env.etc, backup)
+    with folder_errors(pki := env.etc / PKI):
+        list(renew_folder(pki, today(env), OTHERS_DAYS))
+    Progress(digest, "services").save(env.etc)
+
+
+def notes_after_restore(env: SetupEnv, server: Server) -> list[str]:
+    """Return what the operator should check: the gateways that have access, and exposures on other addresses."""
+    records = Registry(env.etc / RECORDS).read()
+    joined = records.cluster.nodes if records.cluster else records.gateways
+    notes = [
+        f"Gateways: {few(sorted({*joined, *(each.name for each in server.site.gateways)}))}. "
+        "Any that joined after the backup must join again; remove again any that you removed after it."
+    ]
+    pools = () if server.kubernetes else valid_manifests(server.manifests).pools
+    if foreign := {each.address for pool in pools for each in pool.port_mappings} - {"", *local_network.addresses()}:
+        notes.append(f"note: ports are exposed on {few(sorted(foreign))}, which your provider must route to this host")
+    return notes

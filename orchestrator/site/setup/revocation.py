@@ -1,0 +1,184 @@
+"""Takes a gateway or a Kubernetes cluster out of the site, and revokes its access."""
+
+import asyncio
+from contextlib import nullcontext
+from functools import partial
+from operator import not_
+from pathlib import Path
+
+from orchestrator.client.drain_progress import wait_until_empty
+from orchestrator.client.environment import with_store
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.requests import ask_leader
+from orchestrator.client.status import status_now
+from orchestrator.config.cli import CliConfig
+from orchestrator.config.files import load
+from orchestrator.config.problems import ConfigError
+from orchestrator.intent.folder import read_now
+from orchestrator.site.description import Site
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.errors import expected_errors
+from orchestrator.site.etcd.users import root_access
+from orchestrator.site.gateway_lists import edit_group, remove_from_site, valid_manifests
+from orchestrator.site.generate import revoked_certificate
+from orchestrator.site.join.registry import Records, Registry
+from orchestrator.site.server import GATEWAY_LABEL, RECORDS, ROOT_LOGIN, SITE_FILE
+from orchestrator.site.setup.host import require_server
+from orchestrator.site.waiting import wait_until
+from orchestrator.store.keys import Keys
+from orchestrator.store.port import Store
+
+POLL_S = 0.5
+
+
+@expected_errors()
+def remove_gateway(env: SetupEnv, gateway: str, site_file: Path | None, *, force: bool, timeout_s: float) -> None:
+    """Move a gateway's pools away unless `force` is set, revoke its access, and wait until its tunnels are down."""
+    if not (file := site_file or env.etc / SITE_FILE).exists():
+        raise BgplbError(ExitCode.NOT_FOUND, f"{file} does not exist: run this on the server, or give --site")
+    site = load(file, Site)
+    removal = _GatewayRemoval(env, gateway, file, site)
+    if site.kubernetes:
+        removal.revoke_node(force)
+        removal.await_edges(timeout_s)
+        env.report(f"{gateway}'s access is revoked; it enrols again if an EdgeGateway selects it")
+        return
+    removal.require_known()
+    if not force:
+        removal.drain(timeout_s)
+    removal.revoke()
+    removal.await_edges(timeout_s)
+    env.report(f"{gateway} is removed and its access revoked; 'bgplb reset' on that host cleans it up")
+    if site.join is None or len(site.orchestrators) > 1:
+        env.report(f"next: bgplb site apply {file}, to bring the changed manifest to all orchestrators")
+
+
+class _GatewayRemoval:
+    """The steps that remove one gateway from the site in `file`. Each can be repeated."""
+
+    def __init__(self, env: SetupEnv, gateway: str, file: Path, site: Site) -> None:
+        self._env, self._gateway, self._file, self._site = env, gateway, file, site
+        self._login, self._manifests = file.with_name(ROOT_LOGIN), file.parent / site.manifests
+        self._access, self._registry = root_access(env, file), Registry(env.etc / RECORDS)
+        self._status = partial(status_now, env, None, self._login, None)
+
+    def require_known(self) -> None:
+        """Raise BgplbError if neither the server's files, nor etcd, nor an edge has a trace of the gateway."""
+        known = {*self._registry.read().gateways, *(each.name for each in self._site.gateways)}
+        known |= {name for group in read_now(self._manifests).edge_gateways for name in group.gateways}
+        self._require_trace(listed=self._gateway in known)
+
+    def _require_trace(self, *, listed: bool) -> None:
+        # etcd is asked first, so that nothing is changed while it is unreachable.
+        if not (asyncio.run(self._access.users(self._gateway)) or listed or self._tunnels()):
+            raise BgplbError(ExitCode.NOT_FOUND, f"{self._gateway} is not a gateway of this site; nothing to remove")
+
+    def drain(self, timeout_s: float) -> None:
+        """Move the gateway's pools without packet loss. Raises BgplbError if they have nowhere to go."""
+        env, gateway = self._env, self._gateway
+        pools = [pool for pool in self._status()["pools"] if gateway in (pool["owner"], pool["target"])]
+        fix = "its access is not revoked; --force removes it anyway"
+        if stuck := ", ".join(pool["name"] for pool in pools if not pool["standby"] and not pool["target"]):
+            raise BgplbError(ExitCode.REFUSED, f"no other gateway is ready to take {stuck} from {gateway}, so {fix}")
+
+        async def await_empty(store: Store, config: CliConfig) -> None:
+            await wait_until_empty(env, store, Keys(config.etcd.prefix), gateway, timeout_s, env.progress)
+
+        if pools:
+            try:
+                ask_leader(env, self._login, "gateway-drain", gateway, "removed from the site")
+                with_store(env, self._login, await_empty)
+            except BgplbError as error:
+                raise BgplbError(error.code, f"{error}\n{fix}") from error
+
+    def revoke(self) -> None:
+        """Revoke the gateway's key and etcd user, and remove it from the site file and the manifests."""
+        registry = self._registry
+        with registry.locked() if (self._env.etc / RECORDS).exists() else nullcontext(Records()) as records:
+            if member := records.gateways.get(self._gateway):  # first, or a renewal would create its etcd user again
+                records.revoked = sorted({*records.revoked, member.key})
+                registry.save(records)
+            asyncio.run(self._access.revoke(self._gateway))
+            self._forget_bundle()
+            self._unlist()
+            if records.gateways.pop(self._gateway, None):
+                registry.save(records)
+
+    def revoke_node(self, force: bool) -> None:
+        """Revoke the access of a Kubernetes node. Which nodes are gateways is decided in the cluster."""
+        gateway = self._gateway
+        if not force and any(each["name"] == gateway for each in self._status()["gateways"]):
+            fix = f"run 'kubectl label node {gateway} {GATEWAY_LABEL}-' first, or cut it off now with --force"
+            raise BgplbError(ExitCode.REFUSED, f"an EdgeGateway in the cluster still selects {gateway}; {fix}")
+        with self._registry.locked() as records:
+            if records.cluster and records.cluster.nodes.pop(gateway, None):
+                self._registry.save(records)  # first, or the cluster's next request would create its etcd user again
+            else:
+                self._require_trace(listed=False)
+            asyncio.run(self._access.revoke(gateway))
+
+    def _forget_bundle(self) -> None:
+        """Remove the gateway from the site file, and delete the key and bundle that `site apply` generated for it.
+
+        Its certificate is renamed to mark it as revoked.
+        """
+        revoked = revoked_certificate(self._file, self._gateway)
+        if (certificate := revoked.with_suffix(".pem")).exists():
+            certificate.rename(revoked)
+        revoked.with_suffix(".key").unlink(missing_ok=True)
+        if any(each.name == self._gateway for each in self._site.gateways):
+            (self._file.parent / "machines" / f"{self._gateway}.yaml").unlink(missing_ok=True)
+            remove_from_site(self._file, self._gateway)
+
+    def _unlist(self) -> None:
+        try:
+            for group in valid_manifests(self._manifests).edge_gateways:
+                if self._gateway in group.gateways:
+                    edit_group(self._manifests, group.name, self._gateway, member=False)
+        except ConfigError as error:
+            text = "access is revoked, but it is still in the manifests; correct them and run this again"
+            raise BgplbError(ExitCode.BAD_INPUT, f"{error}\n{self._gateway}'s {text}") from error
+
+    def await_edges(self, timeout_s: float) -> None:
+        """Wait until no edge has a working tunnel to the gateway."""
+        read = partial(asyncio.to_thread, self._tunnels)
+        if edges := asyncio.run(wait_until(self._env.clock, read, not_, timeout_s, POLL_S)):
+            text = f"{self._gateway} has lost its access to etcd, but its tunnel on {', '.join(edges)} may still work"
+            fix = "it closes once an orchestrator leads and the edge agent runs"
+            raise BgplbError(ExitCode.TIMED_OUT, f"{text}; {fix}")
+
+    def _tunnels(self) -> list[str]:
+        """Return the edges whose tunnel to the gateway may still work.
+
+        This tests whether it is up, because an edge keeps a revoked gateway's tunnel while pools are routed to it.
+        """
+        status, gateway = self._status(), self._gateway
+        tunnels = ((edge, edge["gateways"][gateway]) for edge in status["edges"] if gateway in edge["gateways"])
+        return [
+            edge["name"]
+            for edge, seen in tunnels
+            if not status["leader"] or edge["agent"] != "fresh" or seen["session"] == "up" or seen["probe"] == "passing"
+        ]
+
+
+@expected_errors()
+def remove_cluster(env: SetupEnv) -> None:
+    """Revoke the cluster's key, all tokens, and its daemons' access to etcd."""
+    if not require_server(env).kubernetes:
+        raise BgplbError(ExitCode.NOT_FOUND, "this server has no cluster: it was set up without --kubernetes")
+    access, registry = root_access(env), Registry(env.etc / RECORDS)
+
+    async def revoke_users(records: Records) -> None:
+        await access.set_cluster_users({})
+        for node in records.cluster.nodes if records.cluster else ():
+            await access.revoke(node)
+
+    with registry.locked() as records:
+        for token in records.tokens.values():  # the cluster may hold an unused one
+            token.revoked = True
+        if records.cluster:  # first, or a renewal would create the etcd users again
+            records.revoked = sorted({*records.revoked, records.cluster.key})
+        registry.save(records)
+        asyncio.run(revoke_users(records))
+        records.cluster = None
+        registry.save(records)

@@ -1,0 +1,40 @@
+"""Creates and revokes the tokens with which gateways or a cluster join this server."""
+
+import secrets
+from datetime import timedelta
+
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site.join.protocol import Token
+from orchestrator.site.join.registry import Registry
+from orchestrator.site.server import RECORDS
+from orchestrator.site.setup.host import ca_pin, require_server, today
+
+
+def server_registry(env: Environment) -> Registry:
+    """Return this server's record of tokens and gateways. Raises BgplbError on any other host."""
+    require_server(env)
+    return Registry(env.etc / RECORDS)
+
+
+def has_cluster(env: Environment) -> bool:
+    """Return whether a Kubernetes cluster has joined this server."""
+    return server_registry(env).read().cluster is not None
+
+
+def create_token(env: Environment, ttl: timedelta, uses: int, name: str) -> Token:
+    """Record a new token and return it. A cluster's token can be used once."""
+    cluster, token = require_server(env).kubernetes, Token(secrets.token_hex(4), secrets.token_hex(16), ca_pin(env))
+    with (registry := server_registry(env)).locked() as records:
+        records.add_token(token, today(env), ttl, 1 if cluster else uses, name, cluster=cluster)
+        registry.save(records)
+    return token
+
+
+def revoke_token(env: Environment, id_: str) -> None:
+    """Revoke the token with this ID. Raises BgplbError if there is none."""
+    with (registry := server_registry(env)).locked() as records:
+        if id_ not in records.tokens:
+            raise BgplbError(ExitCode.NOT_FOUND, f"no token has the ID {id_[:9]!r}; 'bgplb token list' shows the IDs")
+        records.tokens[id_].revoked = True
+        registry.save(records)

@@ -1,0 +1,107 @@
+"""What the setup workflows share: waiting, reporting through callbacks, and how commands load them."""
+
+import asyncio
+import subprocess
+import sys
+from operator import not_
+from pathlib import Path
+
+import pytest
+
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.install import RECORD, Record, write_record
+from orchestrator.site.setup import bundle
+from orchestrator.site.setup.reset import reset_host
+from orchestrator.site.waiting import wait_until
+
+
+class SkippingClock:
+    """Sleeping only advances it."""
+
+    def __init__(self) -> None:
+        self.time = 0.0
+
+    def now(self) -> float:
+        return self.time
+
+    async def sleep(self, seconds: float) -> None:
+        self.time += seconds
+
+
+@pytest.fixture
+def messages() -> list[str]:
+    return []
+
+
+@pytest.fixture
+def env(tmp_path: Path, messages: list[str]) -> SetupEnv:
+    return SetupEnv(clock=SkippingClock(), etc=tmp_path, report=messages.append, progress=messages.append)
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "result", "retried"), [(0, "a", []), (1, "b", ["a"]), (2, "", ["a", "b"]), (60, "", ["a", "b"])]
+)
+async def test_wait_until_returns_the_last_result_when_done_or_out_of_time(timeout_s, result, retried):
+    clock, results, seen = SkippingClock(), iter(["a", "b", ""]), []
+
+    async def read() -> str:
+        return next(results)
+
+    assert await wait_until(clock, read, not_, timeout_s, 1, seen.append) == result
+    assert (seen, clock.now()) == (retried, len(retried))
+
+
+def test_a_health_check_may_run_its_own_event_loop_and_each_reason_is_reported_once(env, messages):
+    async def check():
+        return [("tunnel", "it is down", "open the port")] if env.clock.now() < bundle.QUIET_S + 5 else []
+
+    bundle.wait_until_healthy(env, "gw-a", lambda: asyncio.run(check()))
+    assert messages == ["waiting: the services are starting", "waiting: it is down"]
+
+
+def test_a_host_that_stays_unhealthy_times_out_with_the_fix(env):
+    with pytest.raises(BgplbError, match="tunnel: it is down\n  -> open the port\ngw-a is not healthy") as raised:
+        bundle.wait_until_healthy(env, "gw-a", lambda: [("tunnel", "it is down", "open the port")])
+    assert (raised.value.code, env.clock.now()) == (ExitCode.TIMED_OUT, bundle.WELL_WITHIN_S)
+
+
+def test_a_workflow_reports_through_its_callback_and_prints_nothing(env, messages, capsys):
+    reset_host(env, confirm=pytest.fail, cleanup=None)
+    assert [each.partition(":")[0] for each in messages] == ["nothing to undo"]
+    assert tuple(capsys.readouterr()) == ("", "")
+
+
+def test_a_declined_reset_keeps_the_files(env, monkeypatch):
+    monkeypatch.setattr("orchestrator.site.setup.reset.exclusive", lambda _: pytest.fail("it would change this host"))
+    write_record(env.etc, Record("gw-a"))
+    with pytest.raises(BgplbError, match="deletes its keys; confirm with --yes"):
+        reset_host(env, confirm=lambda _: False, cleanup=None)
+    assert (env.etc / RECORD).exists()
+
+
+def test_a_workflow_raises_the_errors_of_lower_layers_as_its_own(env):
+    (env.etc / RECORD).write_text("{")
+    with pytest.raises(BgplbError, match="is damaged") as raised:
+        reset_host(env, confirm=pytest.fail, cleanup=None)
+    assert raised.value.code == ExitCode.REFUSED
+
+
+def loaded_by(code: str) -> set[str]:
+    command = [sys.executable, "-c", f"import sys; {code}; print(*sys.modules)"]
+    return set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
+
+
+def test_no_command_imports_grpc_before_it_can_turn_its_logging_off():
+    assert "grpc" not in loaded_by("from orchestrator.cli.main import Commands; list(Commands().values())")
+
+
+def test_no_workflow_loads_the_command_line():
+    modules = "pkgutil.walk_packages(site.__path__, 'orchestrator.site.')"
+    loaded = loaded_by(f"import pkgutil; from orchestrator import site; [__import__(each.name) for each in {modules}]")
+    assert "orchestrator.site.setup.server" in loaded
+    assert not {"typer", "orchestrator.cli"} & loaded
+
+
+def test_joining_with_a_token_loads_nothing_of_kubernetes():
+    assert "orchestrator.kube" not in loaded_by("import orchestrator.cli.join, orchestrator.site.setup.gateway")
