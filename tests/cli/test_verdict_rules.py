@@ -127,6 +127,10 @@ def test_an_outage_is_found_without_a_leader():
     assert verdict(site())["cause"] == ""
 
 
+def test_the_leaders_record_decides_about_an_owner_that_is_not_among_the_gateways():
+    assert verdict(site(pool("OwnerDown", owner="gw-c")))["word"] == "OUTAGE"
+
+
 @pytest.mark.parametrize(
     ("problem", "cause"),
     [
@@ -228,6 +232,11 @@ def test_each_fault_is_one_reason_with_a_code(status, code, text, cause, host):
     assert (found["reason_codes"], found["cause"], ranked_reasons(status)[0].host) == ([code], cause or reason, host)
 
 
+def test_only_the_failing_signals_of_a_dead_gateway_are_named():
+    (reason,) = verdict(site(b=gateway("gw-b", "dead", evidence=EVIDENCE)))["reasons"]
+    assert reason == "gateway gw-b is dead: session down, probe family IPv6"
+
+
 @pytest.mark.parametrize(
     "status",
     [
@@ -246,15 +255,27 @@ def test_causes_are_listed_before_their_consequences():
     status = site(
         pool("Damped", "Other"),
         problems=["bad"],
-        edges=[edge(faults=[fault()], unproven=["no reply"])],
+        edges=[edge(faults=[fault()], unproven=["no reply"], problems=["bad"])],
+        orchestrators=[{"name": "b", "agent": "expired"}],
         gateways=[gateway("gw-d", "unfit"), gateway("gw-c", faults=[fault()]), DEAD_B],
         etcd={"silent": ["m"]},
         leader=None,
         tenants=POLICIES,
     )
-    assert verdict(status)["reason_codes"] == [
-        *("Problem", "PathFault", "GatewayDead", "PathFault", "GatewayNotReady", "EtcdMemberDown", "NoLeader"),
-        *("PathUnproven", "Other", "EgressUnconfirmed", "Damped"),
+    assert [(reason.code, reason.host) for reason in ranked_reasons(status)] == [
+        ("Problem", ""),
+        ("EdgeProblem", "edge-1"),
+        ("PathFault", "edge-1"),
+        ("GatewayDead", "gw-b"),
+        ("PathFault", "gw-c"),
+        ("GatewayNotReady", "gw-d"),
+        ("EtcdMemberDown", ""),
+        ("OrchestratorNotReporting", ""),
+        ("NoLeader", ""),
+        ("PathUnproven", "edge-1"),
+        ("Other", ""),
+        ("EgressUnconfirmed", ""),
+        ("Damped", ""),
     ]
 
 

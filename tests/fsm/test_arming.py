@@ -74,12 +74,14 @@ def test_a_dead_standby_does_not_stay_armed():
     assert successors(armed(FIRST), view(GatewayView(FIRST, Judgement.DEAD, ready=False))) == ()
 
 
-def test_a_degraded_standby_must_be_reachable_from_the_edges_that_lost_the_owner():
-    owner, first, second = (
+@pytest.mark.parametrize(("reachable", "cut_off"), [(FIRST, SECOND), (SECOND, FIRST)])
+def test_a_degraded_standby_must_be_reachable_from_the_edges_that_lost_the_owner(reachable, cut_off):
+    owner, *standbys = (
         ready(name, ready=False, unreachable_from=(edge,))
-        for name, edge in (("gw-a", "edge-1"), (FIRST, "edge-1"), (SECOND, "edge-2"))
+        for name, edge in (("gw-a", "edge-1"), (cut_off, "edge-1"), (reachable, "edge-2"))
     )
-    assert successors(RECORD, view(first, second, owner=owner, spec=PER_EDGE, edges=(FRESH, FRESH))) == (SECOND, FIRST)
+    seen = view(*standbys, owner=owner, spec=PER_EDGE, edges=(FRESH, FRESH))
+    assert successors(RECORD, seen) == (reachable, cut_off)
 
 
 def test_a_pool_of_local_services_prefers_a_degraded_standby_with_an_endpoint():

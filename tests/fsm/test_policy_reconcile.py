@@ -61,10 +61,10 @@ def events(policy, seen, manifest=MANIFEST):
 
 def test_a_transition_is_recorded_with_its_position_in_the_history_of_both_pools():
     seen = view(node())
-    seen.pools["old"] = PoolRecord("old", "Stranded", seq=4)
+    seen.pools["old"] = PoolRecord("old", "Draining", "gw-a", seq=4)
     after = handle(replace(ACTIVE, pool="old"), Trigger(PolicyEvent.ROUTE_OUTDATED, "why"), seen, NOW)
     assert after.history == (
-        PolicyTransition(1, "Stranded", "Installing", "RouteOutdated", "why", NOW, "net", "out", 9, 4),
+        PolicyTransition(1, "Draining", "Installing", "RouteOutdated", "why", NOW, "net", "out", 9, 4),
     )
     (entry,) = handle(MANIFEST, Trigger(PolicyEvent.DELETE_REQUESTED, "why"), seen, NOW).history
     assert (entry.pool_seq, entry.previous_pool_seq) == (0, 0)
@@ -163,6 +163,7 @@ EGRESS_OK, EGRESS_FAILS = Precondition("egress", True), Precondition("egress", F
         (ACTIVE, view(node(error="no VRF")), "RouteFailed", "node-1: no VRF"),
         (ACTIVE, view(replace(node(), error="no SRv6")), "RouteFailed", "node-1: no SRv6"),
         (ACTIVE, view(node(FOREIGN)), "RouteFailed", "another policy already routes"),
+        (ACTIVE, view(node(), node("")), "RouteFailed", "node-2: no inner address yet"),
         (TWO_NODES, view(None, node("")), "NodeSilent", "no report from node-1"),
         (TWO_NODES, view(None, node(error="no VRF")), "RouteFailed", "node-2: no VRF"),
     ],
@@ -209,6 +210,12 @@ def test_addresses_in_use_or_retired_are_not_allocated_again():
     mail, chat = (replace(UNATTACHED, name=name) for name in ("team.mail", "team.chat"))
     assert addresses.places(mail, view(node())) == {"node-1": TenantPlace(2, SID)}
     assert numbers(addresses, chat, view(node(), node())) == {"node-1": 3, "node-2": 4}
+
+
+def test_an_address_allocated_in_this_pass_stays_with_its_policy():
+    addresses = InnerAddresses([])
+    placed = replace(UNATTACHED, places=addresses.places(UNATTACHED, view(node())))
+    assert addresses.places(placed, view(node())) == placed.places == {"node-1": TenantPlace(0, SID)}
 
 
 def test_a_node_keeps_its_address_while_it_is_silent_and_when_its_sid_changes():

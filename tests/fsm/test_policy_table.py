@@ -134,4 +134,4 @@ def test_a_pool_without_a_record_has_no_owner():
 )
 def test_a_policy_makes_up_for_the_steps_of_its_pool_that_it_missed(state, event, path):
     steps = tuple((FOLLOWING[after], before, after) for before, after in zip([state, *path], path, strict=False))
-    assert follow.__wrapped__(state, PolicyEvent(event)) == steps
+    assert follow(state, PolicyEvent(event)) == steps

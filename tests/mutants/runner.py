@@ -1,8 +1,9 @@
 """Runs the mutants of one group against its tests. Start it in the copy of the project, as __main__.py does.
 
 The tests are collected once. For each mutant a forked child replaces the code of the changed function and runs the
-tests that reach the changed statement, until one fails. For a change to code that runs on import, the child imports
-the project again and runs all of the group's tests.
+tests that reach the changed statement, until one fails. That misses code that runs on import and results that
+are cached. So if none fails, the mutant is written to its file, and another child imports the project again and runs
+all of the group's tests.
 """
 
 import gc
@@ -15,9 +16,10 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from importlib.machinery import ModuleSpec, SourceFileLoader
-from importlib.util import spec_from_file_location
+from functools import partial
+from importlib.util import cache_from_source
 from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NoReturn
@@ -97,18 +99,20 @@ def forked(work: Callable[[Child], dict[str, object]]) -> dict[str, Any]:
     return answer
 
 
-class MutantLoader(SourceFileLoader):
-    """An import hook that loads one module from `source` instead of its file."""
+@contextmanager
+def rewritten(path: Path, source: str) -> Iterator[None]:
+    """Give a file of the copy other content for the block."""
 
-    def __init__(self, path: Path, source: str) -> None:
-        super().__init__(".".join(path.with_suffix("").parts), str(path.absolute()))
-        self._source = source
+    def write(text: str) -> None:
+        path.write_text(text)
+        Path(cache_from_source(str(path))).unlink(missing_ok=True)  # it is validated by size and whole seconds only
 
-    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        return spec_from_file_location(name, self.path, loader=self) if name == self.name else None
-
-    def get_code(self, fullname: str) -> CodeType:
-        return compile(self._source, self.path, "exec")
+    original = path.read_text()
+    write(source)
+    try:
+        yield
+    finally:
+        write(original)
 
 
 class Session:
@@ -139,7 +143,6 @@ class Runner:
         self._items: dict[str, pytest.Item] = {}
         self._baseline: dict[str, Baseline] = {}
         self._functions: dict[tuple[str, str], FunctionType] = {}
-        self._reimport_checked = False
         self._killers: dict[tuple[str, str | None], list[str]] = {}
         """The tests that killed other mutants of a function, the latest last. They are tried first."""
 
@@ -157,6 +160,7 @@ class Runner:
         results = []
         for path, of_file in found.items():
             print(f"{path}: {len(of_file)} mutants", flush=True)
+            self._must_pass(forked(partial(self._import_and_test, path=path, tests=())))
             names = [mutant.name for mutant in of_file]
             for mutant in of_file:
                 killer = self._earlier.get((path, mutant.name))
@@ -195,23 +199,18 @@ class Runner:
 
     def _try(self, path: str, mutant: Mutant, earlier_killer: str | None) -> str | None:
         """Return the test that kills the mutant, or None."""
-        tests = [
-            test
-            for test, baseline in self._baseline.items()
-            if mutant.function is None or any(line in mutant.statement for line in baseline.lines[path])
-        ]
-        if not tests:
-            return None
         killers = self._killers.setdefault((path, mutant.function), [])
         likely = {test: rank for rank, test in enumerate([*killers, earlier_killer], 1)}
-        tests.sort(key=lambda test: (-likely.get(test, 0), self._baseline[test].cpu_s))
-        if mutant.function is not None:
-            answer = forked(lambda child: self._patch_and_test(child, path, mutant, tests))
-        else:
-            if not self._reimport_checked:
-                self._must_pass(forked(lambda child: self._import_and_test(child, path, Path(path).read_text(), tests)))
-                self._reimport_checked = True
-            answer = forked(lambda child: self._import_and_test(child, path, mutant.source, tests))
+        tests = sorted(self._baseline, key=lambda test: (-likely.get(test, 0), self._baseline[test].cpu_s))
+        reaching = [
+            test for test in tests if any(line in mutant.statement for line in self._baseline[test].lines[path])
+        ]
+        answer = {}
+        if mutant.function is not None and reaching:
+            answer = forked(lambda child: self._patch_and_test(child, path, mutant, reaching))
+        if not answer:
+            with rewritten(Path(path), mutant.source):
+                answer = forked(lambda child: self._import_and_test(child, path, tests))
         if killer := answer.get("killer"):
             killers.append(killer)
         return killer
@@ -224,15 +223,13 @@ class Runner:
         self._functions[file, code.co_qualname].__code__ = code
         return self._test(child, [self._items[test] for test in tests])
 
-    def _import_and_test(self, child: Child, path: str, source: str, tests: Sequence[str]) -> dict[str, object]:
+    def _import_and_test(self, child: Child, path: str, tests: Sequence[str]) -> dict[str, object]:
         for name, module in list(sys.modules.items()):
             if (vars(module).get("__file__") or "").startswith(str(Path.cwd())) and name != "__main__":
                 del sys.modules[name]
-        loader = MutantLoader(Path(path), source)
-        sys.meta_path.insert(0, loader)
         child.limit(IMPORT_CPU_S)
         try:
-            __import__(loader.name)
+            __import__(".".join(Path(path).with_suffix("").parts))
         except Exception as error:  # noqa: BLE001
             return {"killer": "import", "error": repr(error)}
 
@@ -259,6 +256,8 @@ def _nested(code: CodeType) -> Iterator[CodeType]:
 
 
 if __name__ == "__main__":
+    if Path(".git").exists():
+        sys.exit("this rewrites source files, so it runs only in a copy: use 'make mutants'")
     group = GROUPS[sys.argv[1]]
     runner = Runner(group, Path(sys.argv[2]), "--survivors" in sys.argv)
     sys.exit(pytest.main([*PYTEST, *WITHOUT, "-qq", *group.tests], [Session(runner.run)]))
