@@ -6,6 +6,8 @@ messages say neither what was attempted nor how to fix it.
 
 import errno as errno_names
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 
 class DataplaneError(Exception):
@@ -68,3 +70,13 @@ class KeyFileError(DataplaneError):
 
 class NoPublicKey(DataplaneError, ValueError):
     """A string is not a valid WireGuard public key. The message includes it, since it is not secret."""
+
+
+@contextmanager
+def suppress_errno(code: int) -> Iterator[None]:
+    """Like `contextlib.suppress`, for a KernelRefused with this error number."""
+    try:
+        yield
+    except KernelRefused as error:
+        if error.errno != code:
+            raise

@@ -20,7 +20,7 @@ from fsm.records.telemetry import BfdState, BgpState, TunnelTelemetry
 from fsm.types import family_of
 from orchestrator.agents.node.egress_state import MOST_PORTS
 from orchestrator.agents.readings import EdgeReadings, NodeReadings, TrafficReadings, measured
-from orchestrator.daemon.metric_families import Labels, Samples, counter, gauge
+from orchestrator.daemon.metric_families import Labels, Samples, Series, counter, gauge
 
 SESSION_WORDS = ("up", "down", "unknown")
 PROBE_WORDS = ("passing", "doubtful", "failing", "unknown")
@@ -42,7 +42,6 @@ class CountedLog:
         self.counts: Counter[str] = Counter()
 
     def __call__(self, event: str, **fields: object) -> None:
-        """Count the event and log it."""
         self.counts[event] += 1
         self._log(event, **fields)
 
@@ -148,29 +147,21 @@ def _reachable(source: EdgeSource, pools: Piece[EdgePoolReport]) -> Samples:
 
 
 def _edge_pool_metrics(pools: Piece[EdgePoolReport]) -> Iterator[Metric]:
-    yield gauge(
-        "edge_pool_epoch",
-        "Epoch of the command that this edge follows for the pool",
-        ("pool",),
-        [((name,), report.epoch) for name, report in pools],
-    )
+    per_pool = Series("pool", pools).gauge
+    yield per_pool("edge_pool_epoch", "Epoch of the command that this edge follows for the pool", lambda r: r.epoch)
     yield gauge(
         "edge_pool_owner",
         "1 for the gateway that should get the pool's traffic from this edge",
         ("pool", "gateway"),
         [((name, report.owner), 1) for name, report in pools if report.owner],
     )
-    yield gauge(
+    yield per_pool(
         "edge_pool_installed",
         "1 if the kernel's route and WireGuard's AllowedIPs lead to that gateway",
-        ("pool",),
-        [((name,), report.installed) for name, report in pools],
+        lambda r: r.installed,
     )
-    yield gauge(
-        "edge_pool_plan_armed",
-        "1 while this edge can fail the pool over by itself",
-        ("pool",),
-        [((name,), report.armed_plan is not None) for name, report in pools],
+    yield per_pool(
+        "edge_pool_plan_armed", "1 while this edge can fail the pool over by itself", lambda r: r.armed_plan is not None
     )
     yield gauge(
         "edge_pool_last_move_seconds",
@@ -185,7 +176,8 @@ def _gateway_health_metrics(source: EdgeSource) -> Iterator[Metric]:
     report = source.report or EdgeReport("")
     observed, probes = sorted(report.gateways.items()), sorted(source.readings.probes.items())
     known = [(name, probe) for name, probe in probes if probe is not None]
-    current = [(name, probe.judgement) for name, probe in known if measured(probe)]
+    per_probe = Series("gateway", known).gauge
+    per_window = Series("gateway", ((name, probe.judgement) for name, probe in known if measured(probe))).gauge
     yield gauge("bird_up", "1 if bgplb's BIRD responds", value=report.bird == "up")
     yield gauge(
         "session",
@@ -211,40 +203,28 @@ def _gateway_health_metrics(source: EdgeSource) -> Iterator[Metric]:
         ("gateway", "word"),
         words({name: observation.new_connections for name, observation in observed}, PROBE_WORDS),
     )
-    yield gauge(
+    yield per_window(
         "probe_jitter_seconds",
         "Mean difference between consecutive round-trip times of the probes",
-        ("gateway",),
-        [((name,), window.jitter_s) for name, window in current],
+        lambda w: w.jitter_s,
     )
-    yield gauge(
-        "probe_loss_ratio",
-        "Share of the last 128 probes that were lost, outages excluded",
-        ("gateway",),
-        [((name,), window.loss) for name, window in current],
+    yield per_window(
+        "probe_loss_ratio", "Share of the last 128 probes that were lost, outages excluded", lambda w: w.loss
     )
-    yield gauge(
+    yield per_probe(
         "path_congested",
         "1 while the path to a gateway has a standing queue, or loses packets under full load",
-        ("gateway",),
-        [((name,), probe.congested) for name, probe in known],
+        lambda p: p.congested,
     )
-    yield gauge(
-        "probe_missed",
-        "Number of unanswered probes in a row",
-        ("gateway",),
-        [((name,), probe.judgement.missed) for name, probe in known],
-    )
-    trips = [((name,), window.round_trip_s or 0) for name, window in current]
-    yield gauge("probe_round_trip_seconds", "Smoothed round-trip time of the probes", ("gateway",), trips)
+    yield per_probe("probe_missed", "Number of unanswered probes in a row", lambda p: p.judgement.missed)
+    yield per_window("probe_round_trip_seconds", "Smoothed round-trip time of the probes", lambda w: w.round_trip_s)
 
 
 def _tunnel_metrics(tunnels: Mapping[str, TunnelTelemetry]) -> Iterator[Metric]:
-    yield gauge(
+    yield Series("gateway", tunnels.items()).gauge(
         "tunnel_handshake_age_seconds",
         "Time since the last WireGuard handshake with a gateway; up to 10 s too high",
-        ("gateway",),
-        [((name,), each.handshake_age_s) for name, each in tunnels.items() if each.handshake_age_s is not None],
+        lambda tunnel: tunnel.handshake_age_s,
     )
     yield gauge(
         "tunnel_bgp_state",
@@ -294,33 +274,17 @@ def node_metrics(source: NodeSource) -> Iterator[Metric]:
     yield from link_metrics(source.link)
     report = source.report or NodeReport("", False)
     yield gauge("gateway_ready", "1 if this gateway meets all preconditions", value=report.ready)
-    yield gauge(
-        "precondition",
-        "1 for each precondition that is met",
-        ("name",),
-        [((p.name,), p.ok) for p in report.preconditions],
-    )
+    checks = [((p.name,), p.ok) for p in report.preconditions]
+    yield gauge("precondition", "1 for each precondition that is met", ("name",), checks)
     yield gauge("lan_targets", "Nodes on the cluster LAN that this gateway probes", value=report.lan_targets)
     yield gauge("lan_reached", "Nodes on the cluster LAN that reply to this gateway's probes", value=report.lan_reached)
     for pools in source.pools:
-        yield gauge(
-            "announcing",
-            "1 for each pool that BIRD announces to the edges",
-            ("pool",),
-            [((name,), pool.announcing) for name, pool in pools],
-        )
-        yield gauge(
-            "answers",
-            "1 for each pool whose return path is set up on this gateway",
-            ("pool",),
-            [((name,), pool.answers) for name, pool in pools],
-        )
+        per_pool = Series("pool", pools).gauge
+        yield per_pool("announcing", "1 for each pool that BIRD announces to the edges", lambda r: r.announcing)
+        yield per_pool("answers", "1 for each pool whose return path is set up on this gateway", lambda r: r.answers)
     handshakes = [((edge,), stamp) for edge, stamp in sorted(source.readings.handshakes.items()) if stamp is not None]
     yield gauge(
-        "tunnel_last_handshake_timestamp_seconds",
-        "Unix time of the last WireGuard handshake",
-        ("edge",),
-        handshakes,
+        "tunnel_last_handshake_timestamp_seconds", "Unix time of the last WireGuard handshake", ("edge",), handshakes
     )
     yield counter("tunnels_revived", "Times a silent tunnel was restarted", value=source.readings.revived)
     yield from _traffic_metrics("gateway", source.traffic)
@@ -330,6 +294,7 @@ def node_metrics(source: NodeSource) -> Iterator[Metric]:
 
 def _conntrack_sync_metrics(status: Status | None) -> Iterator[Metric]:
     sync = status or Status()
+    per_peer = Series("peer", sync.peers.items()).gauge
     yield counter(
         "connections_shared",
         "Conntrack updates sent to (told) and received from (taken) the other gateways",
@@ -353,17 +318,15 @@ def _conntrack_sync_metrics(status: Status | None) -> Iterator[Metric]:
         ("peer", "state"),
         [((name, peer.state), 1) for name, peer in sync.peers.items()],
     )
-    yield gauge(
+    yield per_peer(
         "conntrack_peer_lag_seconds",
         "Time until a peer that is connected by TLS confirms a conntrack update",
-        ("peer",),
-        [((name,), peer.lag_s) for name, peer in sync.peers.items() if peer.encrypted and not peer.error],
+        lambda peer: peer.lag_s if peer.encrypted and not peer.error else None,
     )
-    yield gauge(
+    yield per_peer(
         "conntrack_peer_encrypted",
         "1 if conntrack sync with the peer uses TLS, 0 if the peer's version needs the legacy transport",
-        ("peer",),
-        [((name,), peer.encrypted) for name, peer in sync.peers.items()],
+        lambda peer: peer.encrypted,
     )
     yield counter(
         "conntrack_rejected",

@@ -82,7 +82,6 @@ class Problems:
         return Contained(self, where)
 
     def clear(self, *where: str) -> None:
-        """Clear the problems of these components."""
         for key in where:
             self._texts.pop(key, None)
 
@@ -97,7 +96,6 @@ class Problems:
             self.set(key, text)
 
     def get(self, where: str) -> str:
-        """Return a component's problem, or "" if it has none."""
         return self._texts.get(where, "")
 
     def told(self) -> tuple[str, ...]:

@@ -6,17 +6,7 @@ from itertools import islice
 
 from fsm.ports import Clock
 from orchestrator.store.lease import LeaseSession
-from orchestrator.store.port import (
-    MAX_TXN_OPS,
-    Delete,
-    Guard,
-    Indeterminate,
-    LeaseLost,
-    Op,
-    Put,
-    Store,
-    Unavailable,
-)
+from orchestrator.store.port import MAX_TXN_OPS, Delete, Guard, Indeterminate, LeaseLost, Op, Put, Store, Unavailable
 from orchestrator.store.records import encode
 
 RETRY_S = 0.2
@@ -65,7 +55,6 @@ class Reports:
 
     @property
     def count(self) -> int:
-        """The number of report keys."""
         return len(self._wanted)
 
     def set(self, key: str, value: object | None) -> None:
@@ -112,7 +101,6 @@ class Reports:
         (self._hot if key == self._urgent else self._rest).add(key)
 
     async def run(self) -> None:
-        """Write queued reports until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._write_all(self._hot), name="urgent reports")
             group.create_task(self._write_all(self._rest), name="other reports")

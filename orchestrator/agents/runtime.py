@@ -81,7 +81,6 @@ class Shell:
 
     @property
     def turns(self) -> int:
-        """A progress counter for the liveness check, summed over the controllers."""
         return sum(controller.turns for controller in self.duties)
 
     # ---- the store ---------------------------------------------------------------------------------------------------
@@ -229,13 +228,8 @@ class Shell:
                 self.log("re-enabled sessions that BIRD had disabled", peers=disabled)
 
     async def _check(self, found: KernelState | None) -> None:
-        self.preconditions = tuple(
-            [
-                replace(each, feature=controller.feature) if controller.feature else each
-                for controller in self.duties
-                for each in await controller.check(found)
-            ]
-        )
+        results = [(controller.feature, each) for controller in self.duties for each in await controller.check(found)]
+        self.preconditions = tuple(replace(each, feature=feature) if feature else each for feature, each in results)
 
     def wanted(self) -> Wanted:
         """Return the merged desired state of all controllers, and record conflicts as problems."""

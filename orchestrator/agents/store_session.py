@@ -15,21 +15,13 @@ from orchestrator.store.heartbeat import HeartbeatWriter
 from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.mirror import Mirror
-from orchestrator.store.port import (
-    Change,
-    Refused,
-    Store,
-    StoreChanged,
-    Unavailable,
-)
+from orchestrator.store.port import Change, Refused, Store, StoreChanged, Unavailable
 from orchestrator.store.registration import VERIFY_EVERY_S, NameTaken, Registration, until_obeyed
 
 REPAIR_EVERY_S = 10.0
 REFUSED_PAUSE_S = 2.0
 REPORTS_A_PERIOD = 2000
 """Above this many reports they are verified less often, to keep that share of CPU time constant."""
-
-Log = Callable[..., None]
 
 
 class AgentLink:
@@ -191,7 +183,6 @@ class AgentLink:
 
 
 def _is_taken(error: Exception) -> bool:
-    """Whether the error is NameTaken, or an exception group that contains it."""
     return isinstance(error, NameTaken) or (isinstance(error, ExceptionGroup) and error.subgroup(NameTaken) is not None)
 
 

@@ -104,7 +104,6 @@ class Gate:
             self._pass(later)
 
     def _newer(self, changes: Iterable[Change]) -> tuple[Change, ...]:
-        """Return the changes whose revision is higher than that of the last full reread of etcd."""
         return tuple(change for change in changes if change.mod_revision > self._floor)
 
     def _pass(self, changes: tuple[Change, ...]) -> None:

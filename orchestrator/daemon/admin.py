@@ -50,7 +50,6 @@ class AdminServer:
             raise AdminError(f"{self._path}: {error.strerror}; check run_dir and its owner") from error
 
     async def close(self) -> None:
-        """Stop listening and remove the socket."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -61,16 +60,13 @@ class AdminServer:
         try:
             while True:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    line = await _read_line(reader)
-                    if line is None:
-                        return
-                    answer = await self._answer(line)
+                    answer = await self._answer(await reader.readuntil(b"\n"))
                     if writer.is_closing():
                         return  # the client is gone, and uvloop would raise RuntimeError on write
                     writer.write(answer + b"\n")
                     await writer.drain()
-        except (TimeoutError, ConnectionError):
-            pass  # the client timed out or disconnected
+        except (TimeoutError, ConnectionError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+            pass  # the client timed out, disconnected or sent too long a line
         finally:
             self._open -= 1
             writer.close()
@@ -79,20 +75,20 @@ class AdminServer:
 
     async def _answer(self, line: bytes) -> bytes:
         if self._open > MAX_CONNECTIONS:
-            return _json({"error": f"more than {MAX_CONNECTIONS} connections; ask again later"})
+            return _error(f"more than {MAX_CONNECTIONS} connections; ask again later")
         try:
             request = json.loads(line)
         except (ValueError, RecursionError):
-            return _json({"error": "a request is one line of JSON"})
+            return _error("a request is one line of JSON")
         name = request.get("cmd") if isinstance(request, dict) else None
         command = self._commands.get(name) if isinstance(name, str) else None
         if command is None:
-            return _json({"error": f"cmd is one of {', '.join(sorted(self._commands))}"})
+            return _error(f"cmd is one of {', '.join(sorted(self._commands))}")
         try:
             # In a thread, since an answer may be megabytes, and the commands' loop has other work to do.
-            return await asyncio.to_thread(_json, await command(request))
+            return await asyncio.to_thread(msgspec.json.encode, await command(request))
         except CommandRefused as error:
-            return _json({"error": str(error)})
+            return _error(str(error))
 
 
 def history_asked(request: Mapping[str, Any], most: int = 200) -> int:
@@ -114,13 +110,5 @@ async def _answers(path: Path) -> bool:
     return True
 
 
-async def _read_line(reader: asyncio.StreamReader) -> bytes | None:
-    """Read one request line and return it without the newline. Returns None at EOF or if the line is too long."""
-    try:
-        return (await reader.readuntil(b"\n")).rstrip(b"\n")
-    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-        return None
-
-
-def _json(value: object) -> bytes:
-    return msgspec.json.encode(value)
+def _error(text: str) -> bytes:
+    return msgspec.json.encode({"error": text})

@@ -13,6 +13,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.samples import Sample
 
 from fsm.ports import Clock
+from orchestrator.daemon.metric_families import Collected, in_batches
 from orchestrator.daemon.response_cache import Fresh
 
 AT_ONCE = 50
@@ -45,24 +46,12 @@ class Exposition:
         return await asyncio.to_thread(b"".join, [piece for family in families.values() for piece in family])
 
 
-class _One:
-    """Wraps a single Prometheus metric family as a collector, so that it can be rendered on its own."""
-
-    def __init__(self, metric: Metric) -> None:
-        self._metric = metric
-
-    def collect(self) -> Iterable[Metric]:
-        return (self._metric,)
-
-
 def _pieces(metric: Metric) -> Iterable[Sequence[Sample]]:
     """Split a gauge's samples into batches. Other types stay whole: their samples are few and interdependent."""
-    if metric.type != "gauge" or not metric.samples:
-        return (metric.samples,)
-    return (metric.samples[start : start + AT_ONCE] for start in range(0, len(metric.samples), AT_ONCE))
+    return in_batches(metric.samples, AT_ONCE) if metric.type == "gauge" else (metric.samples,)
 
 
 def _text(metric: Metric, samples: Sequence[Sample]) -> bytes:
     piece = Metric(metric.name, metric.documentation, metric.type)
     piece.samples = list(samples)
-    return generate_latest(_One(piece))
+    return generate_latest(Collected(lambda: [piece]))

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry
@@ -14,14 +15,6 @@ READ_TIMEOUT_S = 5.0
 MAX_HEAD_BYTES = 8192
 MAX_CONNECTIONS = 32
 TEXT = "text/plain; charset=utf-8"
-REASONS = {
-    200: "OK",
-    400: "Bad Request",
-    404: "Not Found",
-    405: "Method Not Allowed",
-    421: "Misdirected Request",
-    503: "Service Unavailable",
-}
 
 
 class Reply(NamedTuple):
@@ -79,7 +72,6 @@ class HttpServer:
             raise HttpError(f"http {self._listen}: {reason}; set http.listen to another address, or to null") from error
 
     async def close(self) -> None:
-        """Stop listening."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -141,4 +133,4 @@ class HttpServer:
 def _head(reply: Reply) -> bytes:
     fields = {"Content-Type": reply.kind, "Content-Length": len(reply.body), "Connection": "close", **reply.fields}
     lines = (f"{name}: {value}" for name, value in fields.items())
-    return "\r\n".join([f"HTTP/1.1 {reply.status} {REASONS[reply.status]}", *lines, "", ""]).encode()
+    return "\r\n".join([f"HTTP/1.1 {reply.status} {HTTPStatus(reply.status).phrase}", *lines, "", ""]).encode()

@@ -33,11 +33,7 @@ class LossyStream(io.TextIOBase):
             self.lost += 1
         return len(text)
 
-    def flush(self) -> None:
-        """Do nothing: the stream is unbuffered."""
-
     def isatty(self) -> bool:
-        """Whether the descriptor is a terminal."""
         return os.isatty(self._descriptor)
 
     def _notice(self) -> str:

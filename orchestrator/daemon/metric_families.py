@@ -1,11 +1,40 @@
 """Builds the Prometheus metric families that the daemons compute at scrape time."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Generic, TypeVar
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+T = TypeVar("T")
 Labels = tuple[str, ...]
 Samples = Iterable[tuple[Labels, float]]
+
+
+class Collected:
+    """A collector that calls `make` on each scrape."""
+
+    def __init__(self, make: Callable[[], Iterable[Metric]]) -> None:
+        self._make = make
+
+    def collect(self) -> Iterable[Metric]:
+        return self._make()
+
+
+class Series(Generic[T]):
+    """Builds gauges with a sample for each of `items`, such as pools. An item's name is the value of `label`."""
+
+    def __init__(self, label: str, items: Iterable[tuple[str, T]]) -> None:
+        self._label, self._items = label, list(items)
+
+    def gauge(self, name: str, text: str, value: Callable[[T], float | None]) -> Metric:
+        """Build a gauge, without the items whose `value` is None."""
+        samples = (((key,), number) for key, item in self._items if (number := value(item)) is not None)
+        return gauge(name, text, (self._label,), samples)
+
+
+def in_batches(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+    """Split `items` into batches. Without items there is an empty one, so that its families are still exposed."""
+    return (items[start : start + size] for start in range(0, max(len(items), 1), size))
 
 
 def gauge(name: str, text: str, labels: Labels = (), samples: Samples = (), value: float | None = None) -> Metric:

@@ -73,9 +73,7 @@ def run(main: Coroutine[Any, Any, int], privileges: Privileges | None = None) ->
         sys.setswitchinterval(SWITCH_S)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(main)
-    except BaseExceptionGroup as group:
-        return ended(group)
-    except Exception as error:  # noqa: BLE001 - `ended` raises again what it does not know
+    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - `ended` raises again what it does not know
         return ended(error)
     finally:
         main.close()  # avoids a warning if it was never started

@@ -8,19 +8,8 @@ from prometheus_client.core import Metric
 
 from dataplane.host import usage
 from orchestrator.config.sections import Etcd
-from orchestrator.daemon.metric_families import gauge
+from orchestrator.daemon.metric_families import Collected, gauge
 from orchestrator.daemon.process import VERSION
-
-
-class Collected:
-    """A collector that calls `make` on each scrape."""
-
-    def __init__(self, make: Callable[[], Iterable[Metric]]) -> None:
-        self._make = make
-
-    def collect(self) -> Iterable[Metric]:
-        """Compute the current metrics."""
-        return self._make()
 
 
 def registry_of(make: Callable[[], Iterable[Metric]]) -> CollectorRegistry:

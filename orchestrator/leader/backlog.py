@@ -65,6 +65,5 @@ class Backlog:
         return taken
 
     def clear(self) -> None:
-        """Drop all waiting pools."""
         self._queues.clear()
         self._waiting.clear()

@@ -3,6 +3,7 @@
 from collections import Counter as Counted
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
 from prometheus_client.core import Metric
@@ -13,7 +14,7 @@ from fsm.ports import Clock
 from fsm.records import HistoryEntry, PoolRecord, Request
 from fsm.served import availability_of
 from fsm.types import PoolState
-from orchestrator.daemon.metric_families import counter, gauge
+from orchestrator.daemon.metric_families import counter, gauge, in_batches
 from orchestrator.leader.transactions import Interpreter
 from orchestrator.leader.writes import Batch
 from orchestrator.store.keys import Keys
@@ -36,27 +37,16 @@ class MeasuredInterpreter(Interpreter):
             buckets=COMMIT_BUCKETS_S,
             registry=registry,
         )
-        self._transitions = Counter(
-            "bgplb_transitions",
-            "State changes of pools that this orchestrator committed",
-            ("event", "to"),
-            registry=registry,
+        count = partial(Counter, registry=registry)
+        self._transitions = count(
+            "bgplb_transitions", "State changes of pools that this orchestrator committed", ("event", "to")
         )
-        self._failed = Counter(
-            "bgplb_commits_failed",
-            "Failed etcd transactions of the leader, by kind",
-            ("kind",),
-            registry=registry,
-        )
-        self._answered = Counter(
-            "bgplb_requests_answered",
-            "Operators' requests that this orchestrator answered",
-            ("verb", "word"),
-            registry=registry,
+        self._failed = count("bgplb_commits_failed", "Failed etcd transactions of the leader, by kind", ("kind",))
+        self._answered = count(
+            "bgplb_requests_answered", "Operators' requests that this orchestrator answered", ("verb", "word")
         )
 
     async def commit(self, batches: Sequence[Batch], guard: Guard, counter_revision: int) -> tuple[Outcome, ...]:
-        """Commit the batches as `Interpreter.commit` does, and update the metrics."""
         began_s = self._time.now()
         outcomes = await super().commit(batches, guard, counter_revision)
         self._commit_s.observe(self._time.now() - began_s)
@@ -110,12 +100,12 @@ def replica_metrics(source: ReplicaSource) -> Iterator[Metric]:
     yield from _pools(source)
     states = [((str(state),), source.policy_states.get(state, 0)) for state in PolicyState]
     yield gauge("egress_policies", "Number of egress policies in each state", ("state",), states)
-    for start in range(0, max(len(source.tenants), 1), IN_A_PIECE):
+    for tenants in in_batches(source.tenants, IN_A_PIECE):
         yield gauge(
             "tenant_info",
             "Always 1; the labels name the tenant of each inner address in bgplb_tenant_connections",
             ("inner", "policy", "vpc", "attachment", "node"),
-            [(labels, 1) for labels in source.tenants[start : start + IN_A_PIECE]],
+            [(labels, 1) for labels in tenants],
         )
 
 
@@ -123,9 +113,8 @@ def _pools(source: ReplicaSource) -> Iterator[Metric]:
     counts = Counted(record.state for record in source.pools.values())
     states = [*map(str, PoolState), *sorted(counts.keys() - set(PoolState))]
     yield gauge("pools", "Number of pools in each state", ("state",), [((state,), counts[state]) for state in states])
-    pools = sorted(source.pools.items())
-    for start in range(0, max(len(pools), 1), IN_A_PIECE):
-        yield from _pool_metrics(pools[start : start + IN_A_PIECE], source.wall_ms())
+    for pools in in_batches(sorted(source.pools.items()), IN_A_PIECE):
+        yield from _pool_metrics(pools, source.wall_ms())
 
 
 def _pool_metrics(pools: Sequence[tuple[str, PoolRecord]], wall_ms: int) -> Iterator[Metric]:

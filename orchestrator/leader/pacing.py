@@ -38,7 +38,6 @@ class Pacer:
 
     @property
     def idle(self) -> bool:
-        """Whether no work is waiting."""
         return not (self.work.pools or self.work.jobs or self._backlog)
 
     def schedule(self, items: Collection[MachineId | Job]) -> None:

@@ -16,7 +16,6 @@ from orchestrator.store.port import (
     DeletePrefix,
     Guard,
     Indeterminate,
-    KeyValue,
     ModifiedAt,
     Op,
     Put,
@@ -134,7 +133,7 @@ class Interpreter:
         if sample is None:
             return _failed(batches, FailureKind.RETRYABLE, reason)
         try:
-            kv: KeyValue | None = await self._store.get(sample.key)
+            kv = await self._store.get(sample.key)
         except StoreError as error:
             return _failed(batches, FailureKind.RETRYABLE, f"{reason}; reading back: {error}")
         if kv is not None and kv.value == sample.value:

@@ -19,7 +19,6 @@ class WorkSet:
     jobs: set[Job] = field(default_factory=set)
 
     def add(self, items: Iterable[MachineId | Job]) -> None:
-        """Make `items` due."""
         for item in items:
             if isinstance(item, Job):
                 self.jobs.add(item)

@@ -34,5 +34,4 @@ class Batch:
 
     @property
     def forgets(self) -> bool:
-        """Whether the batch deletes a state machine's record."""
         return any(isinstance(write.place, MachinePlace) and write.value is None for write in self.writes)

@@ -8,12 +8,12 @@ from pathlib import Path
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
+from orchestrator.daemon.hardening import EDGE, NODE, ORCHESTRATOR
+from orchestrator.daemon.process import run
 
 
 def run_orchestrator(config: OrchestratorConfig, folder: Path | None = None) -> int:
     """Run an orchestrator until SIGTERM. `folder` holds its configuration file."""
-    from orchestrator.daemon.hardening import ORCHESTRATOR
-    from orchestrator.daemon.process import run
     from orchestrator.wiring.orchestrator import main
 
     return run(main(config, folder), ORCHESTRATOR)
@@ -21,8 +21,6 @@ def run_orchestrator(config: OrchestratorConfig, folder: Path | None = None) -> 
 
 def run_edge_agent(config: EdgeAgentConfig) -> int:
     """Run an edge agent until SIGTERM. Routes and tunnels stay installed after it exits."""
-    from orchestrator.daemon.hardening import EDGE
-    from orchestrator.daemon.process import run
     from orchestrator.wiring.agents import edge_main
 
     return run(edge_main(config), EDGE)
@@ -30,8 +28,6 @@ def run_edge_agent(config: EdgeAgentConfig) -> int:
 
 def run_node_agent(config: NodeAgentConfig, config_file: Path | None = None) -> int:
     """Run a node agent until SIGTERM. With `shutdown: drain` its pools move to other gateways before it exits."""
-    from orchestrator.daemon.hardening import NODE
-    from orchestrator.daemon.process import run
     from orchestrator.wiring.agents import node_main
 
     return run(node_main(config, config_file), NODE)
@@ -39,8 +35,6 @@ def run_node_agent(config: NodeAgentConfig, config_file: Path | None = None) -> 
 
 def cleanup_edge(config: EdgeAgentConfig) -> int:
     """Remove everything an edge agent created on this host."""
-    from orchestrator.daemon.hardening import EDGE
-    from orchestrator.daemon.process import run
     from orchestrator.wiring.cleanup import edge
 
     return run(edge(config), EDGE)
@@ -48,8 +42,6 @@ def cleanup_edge(config: EdgeAgentConfig) -> int:
 
 def cleanup_node(config: NodeAgentConfig) -> int:
     """Remove everything a node agent created on this host."""
-    from orchestrator.daemon.hardening import NODE
-    from orchestrator.daemon.process import run
     from orchestrator.wiring.cleanup import node
 
     return run(node(config), NODE)

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import structlog
 from prometheus_client import CollectorRegistry
@@ -72,9 +73,10 @@ from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import TEXT, HttpServer, Reply, Site
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.log import log_event
+from orchestrator.daemon.metric_families import Collected
 from orchestrator.daemon.network_lock import take_network
 from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, settle_memory, until_signalled
-from orchestrator.daemon.registry import Collected, common_metrics, conntrack_metrics, registry_of
+from orchestrator.daemon.registry import common_metrics, conntrack_metrics, registry_of
 from orchestrator.daemon.sharing import SessionSync
 from orchestrator.daemon.state_file import load, load_or_begin, save
 from orchestrator.daemon.store_identity import STORE_STATE, recollection
@@ -90,6 +92,7 @@ from orchestrator.wiring.agent_socket import agent_socket
 from orchestrator.wiring.duplicates import run_unless_duplicate
 from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
 
+T = TypeVar("T")
 EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
 CERTIFICATE_POLL_S = 0.25
 BIRD_TIMEOUT_S, ROUTE_LISTING_TIMEOUT_S = 1.0, 5.0
@@ -218,15 +221,21 @@ def shell(role: str, config: Agent, parts: Host, clock: BootClock, log: CountedL
     )
 
 
+def _saved_state(log: CountedLog, read: Callable[[T], T], default: T, *files: Path) -> T:
+    """Return `read(default)`. If the `files` are damaged, set them aside, log that and return `default`."""
+    state, lost = load_or_begin(partial(read, default), default, *files)
+    if lost:
+        log(BEGUN_ANEW, lost=lost)
+    return state
+
+
 async def edge_main(config: EdgeAgentConfig) -> int:
     """Run an edge agent until a signal arrives. Routes and tunnels stay installed after it exits."""
     stop, clock, log = until_signalled(), BootClock(), CountedLog(log_event)
     parts = await machine(config, clock)
     path = config.state_dir / EDGE_STATE
     journal = EdgeJournal(path)
-    state, lost = load_or_begin(lambda: journal.load(EdgeState("")), EdgeState(""), path, journal_of(path))
-    if lost:
-        log(BEGUN_ANEW, lost=lost)
+    state = _saved_state(log, journal.load, EdgeState(""), path, journal_of(path))
     if not state.parking_key:
         state = EdgeState(parking_key())
         journal.save(state)
@@ -256,7 +265,6 @@ async def edge_main(config: EdgeAgentConfig) -> int:
 
 
 def _edge_telemetry(config: EdgeAgentConfig, steering: PoolSteering) -> tuple[Duty, ...]:
-    """Create the controllers that measure an edge's pools and tunnels."""
 
     def pools() -> Iterator[tuple[str, Sequence[str]]]:
         held = dict(steering.state.fence.pools)
@@ -268,7 +276,6 @@ def _edge_telemetry(config: EdgeAgentConfig, steering: PoolSteering) -> tuple[Du
 
 
 def _gateway_telemetry(config: NodeAgentConfig, answers: PoolAnswers) -> Duty:
-    """Create the controller that measures a gateway's pools."""
     meter = Meter(PrefixCounters(gateway_counts(config.wireguard.interface_prefix)), answers.shell.clock)
     return TrafficCounters(answers.shell, meter, lambda: ((n, p.prefixes) for n, p in answers.pools().items()))
 
@@ -280,9 +287,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         return DONE
     parts = await machine(config, clock)
     path = config.state_dir / NODE_STATE
-    state, lost = load_or_begin(lambda: load(path, NodeState, NodeState()), NodeState(), path)
-    if lost:
-        log(BEGUN_ANEW, lost=lost)
+    state = _saved_state(log, partial(load, path, NodeState), NodeState(), path)
     agent = shell("node", config, parts, clock, log)
     agent.tunnel_guard = TunnelGuard(state.base.tunnels, edge=False)
     answers = PoolAnswers(
@@ -350,9 +355,7 @@ def _extra_controllers(
     tenants: tuple[TenantEgress, ...] = ()
     if config.egress is not None:
         path = config.state_dir / EGRESS_STATE
-        state, lost = load_or_begin(lambda: load(path, EgressState, EgressState()), EgressState(), path)
-        if lost:
-            log(BEGUN_ANEW, lost=lost)
+        state = _saved_state(log, partial(load, path, EgressState), EgressState(), path)
         fabric, full_size = (
             Reach(agent.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
             for size in (None, config.egress.mtu)
@@ -448,7 +451,8 @@ def lacking(agent: Shell) -> str:
 async def _shut_down(config: Agent, stop: asyncio.Event, pools: PoolSteering | PoolAnswers) -> None:
     await stop.wait()
     if isinstance(pools, PoolAnswers) and isinstance(config, NodeAgentConfig) and config.shutdown == "drain":
-        again = asyncio.create_task(_second_signal(stop), name="second signal")
+        stop.clear()  # a second signal aborts the handover
+        again = asyncio.create_task(stop.wait(), name="second signal")
         leave = asyncio.create_task(_leave(pools, config.linger_ms), name="leave")
         await asyncio.wait({again, leave}, return_when=asyncio.FIRST_COMPLETED)
         again.cancel()
@@ -460,19 +464,7 @@ async def _leave(pools: PoolAnswers, linger_ms: int) -> None:
     await pools.shell.clock.sleep(linger_ms / 1000)
 
 
-async def _second_signal(stop: asyncio.Event) -> None:
-    """Wait for a second termination signal, which aborts the handover of this gateway's pools during shutdown."""
-    stop.clear()
-    await stop.wait()
-
-
 def state_files(config: Agent) -> tuple[Path, ...]:
     """Return the agent's own files in the state directory."""
-    edge = config.state_dir / EDGE_STATE
-    return (
-        edge,
-        journal_of(edge),
-        config.state_dir / NODE_STATE,
-        config.state_dir / EGRESS_STATE,
-        config.state_dir / STORE_STATE,
-    )
+    edge, *others = (config.state_dir / name for name in (EDGE_STATE, NODE_STATE, EGRESS_STATE, STORE_STATE))
+    return edge, journal_of(edge), *others

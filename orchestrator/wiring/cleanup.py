@@ -16,6 +16,7 @@ from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.proxies import ensure_proxies
 from orchestrator.agents.node import egress_state
+from orchestrator.agents.node.egress_state import EgressState
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Agent
@@ -32,14 +33,10 @@ async def edge(config: EdgeAgentConfig) -> int:
 
 
 async def node(config: NodeAgentConfig) -> int:
-    """Remove a node's tunnels, routes, probe responder, nftables tables and files; restore sysctls; stop conntrack
-    sync.
-    """
+    """Stop conntrack sync, remove a node's tunnels, routes, responder, nft tables and files, and restore sysctls."""
     tables = {TABLE_MAIN, *config.tables.of_gateway, *(egress_state.tables(config.egress) if config.egress else ())}
     with suppress(StateFileError):  # tables of attachments that were removed while the agent was down
-        tables.update(
-            load(config.state_dir / EGRESS_STATE, egress_state.EgressState, egress_state.EgressState()).tables
-        )
+        tables.update(load(config.state_dir / EGRESS_STATE, EgressState, EgressState()).tables)
     code = await _clean(config, tables, ProbeNamespace())
     await session_sync(config).ensure(None)
     return code

@@ -24,7 +24,7 @@ from orchestrator.agents.runtime import Shell
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.agents.telemetry.tunnels import TunnelMonitor
 from orchestrator.config.egress import TenantNetwork
-from orchestrator.daemon.metric_families import Labels
+from orchestrator.daemon.metric_families import Labels, in_batches
 from orchestrator.store.records import decode
 
 T = TypeVar("T")
@@ -84,5 +84,5 @@ def _pools(agent: Shell, type_: type[T]) -> Iterator[Piece[T]]:
     """Decode pool reports lazily, in batches. Yields one empty batch if there are no pools."""
     prefix = f"{agent.keys.observed_prefix(agent.role, agent.name)}pool/"
     found = sorted(agent.link.reports.below(prefix).items()) if agent.link is not None else []
-    for start in range(0, max(len(found), 1), IN_A_PIECE):
-        yield [(pool, decode(data, type_, prefix + pool)) for pool, data in found[start : start + IN_A_PIECE]]
+    for some in in_batches(found, IN_A_PIECE):
+        yield [(pool, decode(data, type_, prefix + pool)) for pool, data in some]

@@ -22,8 +22,9 @@ from orchestrator.daemon.hardening import make_folder
 from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import HttpServer
 from orchestrator.daemon.instance import Instance
+from orchestrator.daemon.metric_families import Collected
 from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, until_signalled
-from orchestrator.daemon.registry import Collected, common_metrics
+from orchestrator.daemon.registry import common_metrics
 from orchestrator.daemon.store_identity import recollection
 from orchestrator.leader.metrics import MeasuredInterpreter
 from orchestrator.notify import receivers, state
@@ -122,7 +123,6 @@ class Lives:
         return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.shown.config.name}
 
     def metrics(self) -> Iterable[Metric]:
-        """Return the Prometheus metrics of the replica that currently answers queries."""
         return self.shown.metrics()
 
 

@@ -78,10 +78,8 @@ class PageSwitch:
     async def _apply(self, settings: PageSettings) -> None:
         if settings != self._settings:
             names = (*self._http.page_names, *settings.names)
-            self._settings, self._page = (
-                settings,
-                LivePage(self._data, names, self._clock) if settings.enabled else None,
-            )
+            self._page = LivePage(self._data, names, self._clock) if settings.enabled else None
+            self._settings = settings
         listen = settings.listen if settings.enabled and settings.listen != self._http.listen else None
         if listen not in self._servers:
             await self.close()

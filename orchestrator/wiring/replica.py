@@ -88,7 +88,7 @@ class Replica:
             self.heartbeat,
             self.mirror,
             stamp,
-            self._on_leader_change,
+            lambda _revision: self.loop.wake(),
             extra_beats=self._extra_beats,
         )
         self.loop = LeaderLoop(
@@ -144,9 +144,6 @@ class Replica:
         from orchestrator.kube.controller import Controller
         from orchestrator.kube.views import Leader
 
-        def seen_s() -> float:
-            return self.clock.now() - max(0.0, min(self.mirror.age(self.clock.now()), 1e9))
-
         def offer(intent: Intent | None) -> None:
             if intent is None:
                 self.loop.intent.withdraw()
@@ -155,8 +152,12 @@ class Replica:
             self.loop.wake()
 
         conflicts = partial(self.loop.intent.conflicts, self.knowledge)
-        leader = Leader(self._leads, self.knowledge, seen_s, conflicts, offer)
+        leader = Leader(self._leads, self.knowledge, self._seen_s, conflicts, offer)
         return Controller(settings, self.keys, leader, self.clock, wall_ms, self.config.lease.ttl_ms, log_event)
+
+    def _seen_s(self) -> float:
+        """Return when the cached etcd state was last known to be current."""
+        return self.clock.now() - max(0.0, min(self.mirror.age(self.clock.now()), 1e9))
 
     def _leads(self) -> bool:
         """Return True if this replica may write: it is the leader, and etcd is initialised with a generation ID."""
@@ -197,9 +198,6 @@ class Replica:
         self.loop.on_changes(changes)
         if self.kubernetes is not None:
             self.kubernetes.saw(changes)
-
-    def _on_leader_change(self, _create_revision: int) -> None:
-        self.loop.wake()
 
     async def run(self) -> None:
         """Run the replica's etcd session, leader election and leader loop until cancelled.
@@ -331,13 +329,12 @@ class Replica:
     def _status_builder(self, trouble: str) -> Callable[[], RawStatus]:
         """Snapshot the cached etcd state, and return a thread-safe function that builds the cluster status from it."""
         self.loop.catch_up()
-        now = self.clock.now() - max(0.0, min(self.mirror.age(self.clock.now()), 1e9))
         return partial(
             view.status,
             self.mirror.snapshot(),
             self.keys,
             self.knowledge.snapshot(),
-            now_s=now,
+            now_s=self._seen_s(),
             revision=self.mirror.revision,
             age_ms=self._age_ms(),
             problems=(
@@ -353,7 +350,6 @@ class Replica:
         return self.recollection.refusal or waiting
 
     def metrics(self) -> Iterable[Metric]:
-        """Collect the replica's metrics at scrape time."""
         self.loop.catch_up()
         age_s = self.mirror.age(self.clock.now())
         known = self.knowledge

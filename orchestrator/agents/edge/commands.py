@@ -60,7 +60,6 @@ class Orders:
             self._failover.set()
 
     def prefixes(self) -> frozenset[str]:
-        """Return the prefixes of the pending commands."""
         return frozenset(prefix for command, _ in self.waiting.values() for prefix in command.prefixes)
 
     async def wait(self, timeout_s: float) -> bool:

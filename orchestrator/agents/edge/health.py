@@ -172,7 +172,6 @@ class Watch:
         return {gateway: self.probe(gateway) for gateway in gateways}
 
     def passes(self, gateway: str) -> bool:
-        """Whether the gateway's probes currently pass."""
         state = self.probe(gateway)
         return state is not None and state.word == "passing"
 
@@ -221,7 +220,6 @@ class Watch:
         return observations
 
     def close(self) -> None:
-        """Stop probing."""
         self._tcp_probes.close()
         self._recheck.cancel()
         for probers in self._probers.values():

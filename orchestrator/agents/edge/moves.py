@@ -83,7 +83,6 @@ class Moves:
         return self.pools.setdefault(pool, PoolAtEdge())
 
     def forget(self, pool: str) -> None:
-        """Drop a pool's runtime state."""
         self.pools.pop(pool, None)
         self.lingering.pop(pool, None)
 

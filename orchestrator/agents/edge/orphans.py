@@ -33,7 +33,6 @@ class PoolRemover:
             self._deleted.append(pool)
 
     def on_batch_end(self) -> None:
-        """Remove the pools whose keys were deleted in this batch of updates."""
         deleted, self._deleted = self._deleted, []
         self._remove(deleted)
 

@@ -46,6 +46,5 @@ class OwnerNotices(Duty):
             self._channels.setdefault(ends, Channel(*ends)).send(notices)
 
     async def close(self) -> None:
-        """Close the UDP sockets to the gateways."""
         for channel in self._channels.values():
             channel.close()

@@ -56,7 +56,6 @@ class Reporter:
         self._logs = Backlog(_call_all, partial(clock.sleep, LOG_PAUSE_S), self.tasks.start)
 
     def report_health(self, observations: Mapping[str, GatewayWitness]) -> None:
-        """Publish the gateways' health, and the edge's own problems."""
         shell, highest = self.shell, self.kept.state.fence.highest_epoch
         bird = "up" if self.watch.sessions.bird_answers else "silent"
         gateways = {name: as_told(observation) for name, observation in observations.items()}

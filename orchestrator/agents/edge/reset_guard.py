@@ -51,7 +51,6 @@ class ResetGuard:
         return frozenset(listed)
 
     def close(self) -> None:
-        """Release the reserved ports."""
         self._reservations.hold(())
 
 

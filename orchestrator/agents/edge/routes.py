@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from dataplane.diff import AddRoute, DeleteRoute, ReplaceRoute
-from dataplane.errors import KernelRefused
+from dataplane.errors import KernelRefused, suppress_errno
 from dataplane.model import ROUTE_PROTOCOL, Family, Nexthop, Route
 from dataplane.rtnetlink.netlink import Netlink
 
@@ -190,12 +190,9 @@ class PoolRoutes:
             each.prefixes.update(op.route.prefix for op in ops if op.route.nexthop == each.nexthop.id)
 
     async def _delete_unused(self) -> None:
-        try:
+        existing: Sequence[Nexthop] = []
+        with suppress_errno(errno.EOPNOTSUPP):
             existing = self._netlink.nexthops.read()
-        except KernelRefused as error:
-            if error.errno != errno.EOPNOTSUPP:
-                raise
-            existing = []
         if existing:
             # Ask the kernel and not the cache: deleting an object deletes its routes.
             used = {route.nexthop for route in await self._netlink.routes(self._table, ROUTE_PROTOCOL)}

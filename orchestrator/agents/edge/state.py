@@ -97,7 +97,6 @@ def probed(tunnel: Tunnel) -> list[tuple[str, str]]:
 
 
 def by_gateway(base: AgentBase) -> dict[str, Tunnel]:
-    """Return the tunnels in `base`, keyed by the name of the gateway at their far end."""
     return {tunnel.name: tunnel for tunnel in base.tunnels}
 
 

@@ -11,9 +11,10 @@ import asyncio
 import errno
 from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from dataclasses import dataclass, field
 
-from dataplane.errors import KernelRefused, KernelTimeout
+from dataplane.errors import KernelTimeout, suppress_errno
 from dataplane.model import Route
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.wireguard.port import PeerState, PeerUpdate, WireGuard
@@ -92,12 +93,10 @@ class Steering:
 
     async def _peers(self, tunnel: Lane) -> Mapping[str, PeerState]:
         """Read a tunnel's peers. A missing interface counts as having none, so that it cannot block other tunnels."""
-        try:
-            return (await self._wireguard.read(tunnel.device)).peers
-        except KernelRefused as error:
-            if error.errno != errno.ENODEV:
-                raise
-            return {}
+        peers: Mapping[str, PeerState] = {}
+        with suppress_errno(errno.ENODEV):
+            peers = (await self._wireguard.read(tunnel.device)).peers
+        return peers
 
     async def carry_out(
         self, commands: Sequence[EdgePool], gone: Collection[str], lanes: Mapping[str, Lane], mtu: int
@@ -151,7 +150,8 @@ class Steering:
         parking = asyncio.create_task(revocation, name="parking")
         try:
             if (await asyncio.wait({parking}, timeout=PATIENCE_S))[0]:
-                _raise_unless_timeout(parking)
+                with suppress(KernelTimeout):  # raised below, once the traffic has moved
+                    parking.result()
             withdrawn = self._clock.now()
             for gateway, prefixes in targets.items():
                 await self._grant(lanes[gateway], prefixes, covers.get(gateway))
@@ -186,11 +186,8 @@ class Steering:
             PeerUpdate(tunnel.public_key, add_allowed_ips=frozenset(prefixes)),
             PeerUpdate(self._parking_key, add_allowed_ips=frozenset(aggregates)),
         ]
-        try:
+        with suppress_errno(errno.ENODEV):
             await self._wireguard.update(tunnel.device, updates)
-        except KernelRefused as error:
-            if error.errno != errno.ENODEV:
-                raise
         self._covered.pop(tunnel.device, None)
         self._allowed[tunnel.device] = self._allowed.get(tunnel.device, set()).union(prefixes) - aggregates
 
@@ -226,11 +223,8 @@ class Steering:
             update = PeerUpdate(tunnel.public_key, replace_allowed_ips=tunnel.own)
         else:
             update = PeerUpdate(self._parking_key, add_allowed_ips=frozenset(revoked))
-        try:
+        with suppress_errno(errno.ENODEV):  # a missing interface accepts nothing
             await self._wireguard.update(tunnel.device, [update])
-        except KernelRefused as error:
-            if error.errno != errno.ENODEV:
-                raise  # ENODEV is fine: a missing interface accepts nothing
         if whole:
             self._allowed[tunnel.device] = set()
         else:
@@ -263,14 +257,6 @@ class Steering:
             else:
                 results.append(_read_back(command, lanes, routes, allowed, phases))
         return results
-
-
-def _raise_unless_timeout(parking: asyncio.Task[None]) -> None:
-    """Re-raise the error of the finished AllowedIPs revocation task `parking`, unless it is a KernelTimeout."""
-    try:
-        parking.result()
-    except KernelTimeout:
-        return
 
 
 def _routed_alone(

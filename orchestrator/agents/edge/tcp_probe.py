@@ -67,7 +67,4 @@ class Newcomers:
         )
 
     def close(self) -> None:
-        """Stop probing."""
-        for probes in self._probes.values():
-            for probe in probes.values():
-                probe.close()
+        self.follow(AgentBase())

@@ -122,5 +122,4 @@ class ClusterChecks(Duty):
         return found
 
     async def close(self) -> None:
-        """Stop probing."""
         self._probe.close()

@@ -106,7 +106,6 @@ class PoolAnswers(Duty):
 
     @property
     def state(self) -> NodeState:
-        """The desired state that the agent persists on disk."""
         return self.kept.state
 
     def _validated(self, received: AgentBase, before: AgentBase) -> AgentBase:
@@ -119,7 +118,6 @@ class PoolAnswers(Duty):
     # ---- desired state ---------------------------------------------------------------------------------------------
 
     def told(self, place: DesiredPlace, change: Change) -> None:
-        """Record that a pool was added, changed or removed."""
         self._changed.add(place.name)
         if change.value is not None:
             pool = decode(change.value, NodePool, change.key)
@@ -186,7 +184,6 @@ class PoolAnswers(Duty):
         self._announcer.wake.set()
 
     async def close(self) -> None:
-        """Stop the LAN probes and health checks, and flush the state file."""
         self._reach.close()
         await self._services.close()
         await self.kept.settle()

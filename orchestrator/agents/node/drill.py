@@ -47,7 +47,6 @@ class Drill(Duty):
         self._requests.put_nowait(for_ms)
 
     async def run(self) -> None:
-        """Execute queued drills one at a time."""
         while True:
             for_ms = await self._requests.get()
             with self._shell.problems.contained(DRILL):

@@ -30,7 +30,6 @@ class AttachmentReloader(Duty):
         self._parsed: bytes | None = None
 
     async def run(self) -> None:
-        """Check the configuration file for changes every POLL_S until cancelled."""
         while True:
             await self._shell.clock.sleep(POLL_S)
             await self.poll()

@@ -1,6 +1,6 @@
 """A node agent's desired egress state, and its translation into routes, rules and nftables chains. No I/O."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv6Address, ip_network
 
@@ -200,12 +200,4 @@ def narrow(config: Egress, actual: KernelState) -> str:
     return (
         f"{widest[1]} takes packets of {widest[0]} bytes, for which the fabric has to carry {needed}, and egress.mtu "
         f"is {config.mtu}: larger datagrams of tenants get lost; TCP is not affected"
-    )
-
-
-def only(state: EgressState, gateways: Collection[str], tenants: Collection[str]) -> EgressState:
-    """Return the egress state with only the SNAT configs named in `gateways` and the routes named in `tenants`."""
-    return EgressState(
-        {name: order for name, order in state.gateways.items() if name in gateways},
-        {name: order for name, order in state.tenants.items() if name in tenants},
     )

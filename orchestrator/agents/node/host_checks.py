@@ -26,7 +26,6 @@ class HostChecks:
         """The host's latest LAN address: `lan.address`, or the one that has replaced it."""
 
     def find_lan(self, configured: Lan, actual: KernelState) -> None:
-        """Update `lan` and `lan_device` from the host's addresses."""
         found = lan_address.find(configured, actual, self.lan)
         self.lan, self.lan_device = found or self.lan, found.device if found else None
 

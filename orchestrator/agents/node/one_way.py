@@ -37,7 +37,6 @@ class OneWayTunnels(Duty):
         self._failures: dict[str, int] = {}
 
     async def run(self) -> None:
-        """Test the tunnels until cancelled."""
         while True:
             with self._shell.problems.contained("one-way tunnels"):
                 await asyncio.gather(self._shell.clock.sleep(INTERVAL_S), self.test())

@@ -125,7 +125,6 @@ class PoolReports:
             self.republish(name)
 
     def delete(self, name: str) -> None:
-        """Delete the report of a removed pool."""
         self._reports.pop(name, None)
         self._inputs.pop(name, None)
         self._forwards.pop(name, None)

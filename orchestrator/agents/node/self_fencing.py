@@ -13,7 +13,7 @@ from dataplane.errors import DataplaneError
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
 from fsm.ports import Clock
-from orchestrator.agents.problems import Problems
+from orchestrator.agents.problems import Problems, brief
 
 LEND_EVERY_S = 0.5
 MARGIN_S = 2
@@ -69,10 +69,7 @@ class Permit:
                     self._permanent |= {address}
             except DataplaneError as error:
                 errors.append(error)  # one failure must not let the other addresses expire
-        if errors:
-            self._problems.set("self-fencing", errors[0])
-        else:
-            self._problems.clear("self-fencing")
+        self._problems.say("self-fencing", brief(errors[0]) if errors else "")
 
     async def _renew(self, address: Address) -> None:
         """Set a tunnel address's lifetime so that it expires just before the agent's etcd lease can.

@@ -71,7 +71,6 @@ class ServiceChecks:
             self._running[pool] = checks[pool], task
 
     def running(self, pool: str) -> Check | None:
-        """Return the health check that is currently running for `pool`, or None."""
         return self._running[pool][0] if pool in self._running else None
 
     def result(self, pool: str) -> tuple[str, str]:
@@ -79,7 +78,6 @@ class ServiceChecks:
         return self._results.get(pool, (Probe.UNKNOWN, ""))
 
     async def close(self) -> None:
-        """Stop all checks."""
         tasks = [task for _, task in self._running.values()]
         self.follow({})
         await asyncio.gather(*tasks, return_exceptions=True)

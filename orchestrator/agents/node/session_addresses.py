@@ -107,7 +107,6 @@ class SessionAddresses(Duty):
             await self._refresh()
 
     def told(self, place: DesiredPlace, change: Change) -> None:
-        """Record a pool's new desired state, or its removal."""
         spec = decode(change.value, NodePool, change.key) if change.value is not None else None
         if pool := self._update(place.name, spec):
             pool.claim.assign(pool.spec.epoch, pool.spec.holds, self._clock.now())

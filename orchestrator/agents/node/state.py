@@ -98,22 +98,14 @@ def host_settings(pool: NodePool | None) -> tuple[object, ...]:
 
 
 def health_checks(pools: Mapping[str, NodePool]) -> dict[str, HealthCheck]:
-    """Return the service health check of each pool that defines one, keyed by pool name."""
     return {name: pool.health_check for name, pool in pools.items() if pool.health_check is not None}
 
 
 def forwards(pools: Mapping[str, NodePool]) -> dict[str, tuple[Forward, ...]]:
-    """Return the port forwards of each pool that has any, keyed by pool name."""
     return {name: pool.forwards for name, pool in pools.items() if pool.forwards}
 
 
-def session_addresses(pools: Mapping[str, NodePool]) -> dict[str, tuple[str, ...]]:
-    """Return the session addresses (floating SNAT addresses) of each pool that has any, keyed by pool name."""
-    return {name: pool.session_addresses for name, pool in pools.items() if pool.session_addresses}
-
-
 def without_ipv6(state: KernelState) -> KernelState:
-    """Return `state` without its IPv6 routes and rules."""
     routes = frozenset(route for route in state.routes if ":" not in route.prefix)
     return replace(state, routes=routes, rules=frozenset(rule for rule in state.rules if rule.family != "ipv6"))
 

@@ -28,11 +28,9 @@ class Tunnels:
         """Edges whose tunnels currently receive nothing."""
 
     def by_device(self) -> dict[str, Tunnel]:
-        """Return the desired tunnels by interface name."""
         return {node_state.device_name(self._config, tunnel): tunnel for tunnel in self._kept.state.base.tunnels}
 
     def readings(self) -> NodeReadings:
-        """Return the handshake times and the number of tunnel resets."""
         tunnels, stamps = self.by_device(), self._reviver.handshakes
         handshakes = {tunnels[device].name: stamp for device, stamp in stamps.items() if device in tunnels}
         return NodeReadings(handshakes, self._reviver.revived)

@@ -33,7 +33,6 @@ class ForwardPath(Duty, Generic[T]):
         self._failed = False
 
     def faults(self) -> Sequence[PathFault]:
-        """Return the firewall and routing faults that the latest inspection of this host found."""
         return self._faults
 
     async def run(self) -> None:
@@ -47,7 +46,6 @@ class ForwardPath(Duty, Generic[T]):
             await self._shell.clock.sleep(ROUND_S)
 
     async def close(self) -> None:
-        """Close the inspector's sockets."""
         await aside(self._inspector.close())
 
     async def _round(self, state: T) -> tuple[PathFault, ...]:

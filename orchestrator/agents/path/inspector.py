@@ -78,7 +78,6 @@ class Inspector:
         return tuple(dict.fromkeys([*(fault for fault in found if _identity(fault) in before), *lost]))
 
     async def close(self) -> None:
-        """Close the netlink sockets used for nftables queries and route lookups."""
         self._nft.close()
         self._lookup.close()
 

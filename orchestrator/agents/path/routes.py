@@ -72,9 +72,8 @@ def on_gateway(routes: Routes) -> Iterator[PathFault]:
             continue  # the family is disabled: a precondition names that cause
         before = [rule.priority for rule in routes.rules() if wrong[0] and rule.priority <= MARK_RULE]
         fix = f"{routes.ip} route get {CLIENTS[routes.version][0]} mark {mark:#x} must name {tunnel}"
-        if (
-            wrong[0] is None and routes.version == 4
-        ):  # with src_valid_mark, a strict filter expects them from the tunnel
+        if wrong[0] is None and routes.version == 4:
+            # With src_valid_mark, a strict filter expects them from the tunnel.
             fix = f"sysctl net.ipv4.conf.{RESPONDER.host_device}.rp_filter=2  # and {fix}"
         if before:  # a goto reads no table of ours, and is harmless once bgplb is gone
             fix = f"{routes.ip} rule add priority {before[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"

@@ -42,7 +42,6 @@ class TrafficCounters(Duty):
         return dict(self._latest) if self._current else {}
 
     async def run(self) -> None:
-        """Measure until cancelled."""
         while True:
             await self.measure()
             await self._shell.clock.sleep(max(READ_EVERY_S, self._meter.size / PREFIXES_PER_S))

@@ -31,7 +31,6 @@ class TunnelMonitor(Duty):
         self._due_s = 0.0
 
     async def run(self) -> None:
-        """Poll until cancelled."""
         while True:
             await self.poll()
             await self._shell.clock.sleep(POLL_S)
