@@ -8,8 +8,7 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, SocketOption, environment
-from orchestrator.cli.output import Format, structured
-from orchestrator.cli.output import OutputOption as OutputOption
+from orchestrator.cli.output import Format, OutputOption, structured
 from orchestrator.client.status import status_now
 from orchestrator.status.document import Status
 from orchestrator.status.verdict import Word

@@ -18,8 +18,7 @@ from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome, polls
 from orchestrator.cli.expose.report import report, rows, shared_source_warning
 from orchestrator.cli.host_setup import OpenFirewallOption, reporting
-from orchestrator.cli.output import Format, structured, table
-from orchestrator.cli.status import OutputOption
+from orchestrator.cli.output import Format, OutputOption, structured, table
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import status_now
 from orchestrator.config.problems import quoted
