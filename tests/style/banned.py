@@ -128,6 +128,13 @@ BANS = (
     ),
     Ban("speaks gRPC", "use the store's port", ("grpc.",), ("orchestrator/store/etcd*.py", "orchestrator/wiring*")),
     Ban("speaks netlink", "use dataplane", ("pyroute2.",), ("dataplane/*.py", "deploy/lab/*")),
+    Ban(
+        "opens a netlink socket",
+        "use dataplane/rtnetlink/transport.py",
+        ("socket.AF_NETLINK", "socket.AF_ROUTE", "socket.AddressFamily.AF_NETLINK"),
+        # The lab's route monitor runs without site packages, and measures the product independently.
+        ("dataplane/rtnetlink/transport.py", "deploy/lab/guest/route_monitor.py"),
+    ),
 )
 
 

@@ -43,6 +43,8 @@ CORE, LEADER, ADAPTER, WIRING = (
         ("dataplane/diff.py", "import socket\n"),
         ("birdctl/render.py", "import socket\n"),
         (ADAPTER, "import time\n"),
+        (ADAPTER, "import socket\nsocket.socket(socket.AF_NETLINK, socket.SOCK_RAW)\n"),
+        (WIRING, "from socket import AF_NETLINK\n"),
         (ADAPTER, "import os\nos.system('ip link')\n"),
         (ADAPTER, "import subprocess\nsubprocess.run('ip link', shell=True)\n"),
         (WIRING, "import subprocess\nsubprocess.run('ip link', shell=yes)\n"),
