@@ -3,13 +3,14 @@
 Egress gives tenants internet access through SNAT on a gateway. An attachment is a tenant's network on this node.
 """
 
+from contextlib import suppress
 from ipaddress import ip_network
 from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
 from fsm import segments
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import ranged, refuse, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, RESERVED_TABLES, Interface, Ipv6Address, Section
 
 LOCATOR_RULE = "an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:c1::/48"
@@ -23,11 +24,9 @@ def _locator(text: str) -> str:
 
 
 def _prefix(text: str) -> str:
-    try:
+    with suppress(ValueError):
         if "%" not in text:  # ipaddress takes a zone, and nft does not
             return str(ip_network(text))
-    except ValueError:
-        pass
     raise ValueError("a prefix without host bits, such as 10.0.0.0/8")
 
 
@@ -48,7 +47,7 @@ class TenantNetwork(Section):
     name: str = setting(..., "Name of the attachment", allowed=NAME_RULE, pattern=DNS_LABEL)
     interface: Interface = setting(..., "Interface towards the tenant", allowed=INTERFACE_RULE)
     vrf: Interface = setting(..., "The VRF that the interface is in", allowed=INTERFACE_RULE)
-    table: int = setting(..., "Routing table of the VRF", allowed="1 to 65535", ge=1, le=65535)
+    table: int = ranged(..., "Routing table of the VRF", 1, 65535)
 
 
 class Egress(Section):

@@ -12,6 +12,7 @@ from pydantic.fields import FieldInfo
 from orchestrator.config.problems import allowed_of, inner_models
 
 WIDTH = 100
+_NAMES = {"OrchestratorConfig": "orch-1", "EdgeAgentConfig": "edge-1", "NodeAgentConfig": "gw-a"}
 
 
 def example_text(model: type[BaseModel], role: str) -> str:
@@ -33,7 +34,7 @@ def field_lines(model: type[BaseModel], depth: int, given: Mapping[str, Any], *,
     that are set in the example, or that have no default to show.
     """
     pad = "  " * depth
-    defaults = {"name": _name_default(model)}
+    defaults = {"name": _NAMES.get(model.__name__)}
     listen = getattr(model, "LISTEN", "")
     for attribute, field in model.model_fields.items():
         name = field.alias or attribute
@@ -53,11 +54,6 @@ def field_lines(model: type[BaseModel], depth: int, given: Mapping[str, Any], *,
             yield from (f"{pad}{mark}{line}" for line in _lines(name, value, needed))
         if depth == 0:
             yield ""
-
-
-def _name_default(model: type[BaseModel]) -> str:
-    words = {"OrchestratorConfig": "orch-1", "EdgeAgentConfig": "edge-1", "NodeAgentConfig": "gw-a"}
-    return words.get(model.__name__, "")
 
 
 def _comment(field: FieldInfo, pad: str, *, describe: bool) -> Iterator[str]:
@@ -85,9 +81,7 @@ def _lines(name: str, value: Any, needed: bool) -> list[str]:
 def _flow(value: Any) -> str:
     if isinstance(value, Path):
         value = str(value)
-    if isinstance(value, tuple):
-        value = list(value)
-    if isinstance(value, int) and not isinstance(value, bool) and value > 0xFFFF_FF:
+    if isinstance(value, int) and value > 0xFFFF_FF:
         return f"{value:#x}"
     return (
         yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=1000)

@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Literal, Self
 from pydantic import Field, model_validator
 
 from orchestrator.config.egress import Egress
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import ranged, refuse, setting
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, AbsolutePath, Agent, IpAddress, Section
 
 
@@ -56,12 +56,12 @@ class NodeAgentConfig(Agent):
         "On SIGTERM: `drain` hands the pools to a ready standby first, for 10 s at most; `leave` exits at once",
         allowed="drain or leave",
     )
-    linger_ms: int = setting(
+    linger_ms: int = ranged(
         0,
         "Time to keep running after the handover, in milliseconds; for pods, whose tunnels end with the agent",
-        allowed="0 to 10000 milliseconds",
-        ge=0,
-        le=10_000,
+        0,
+        10_000,
+        "milliseconds",
     )
     net_sysctl_dir: AbsolutePath = setting(
         Path("/proc/sys/net"),

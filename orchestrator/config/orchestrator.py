@@ -4,7 +4,7 @@ from typing import Annotated, ClassVar, Self
 
 from pydantic import Field, model_validator
 
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import flag, ranged, refuse, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, AbsolutePath, Http, Root, Section
 
 HostName = Annotated[str, Field(pattern=r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$")]
@@ -41,10 +41,8 @@ class Kubernetes(Section):
         pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)+$",
         max_length=185,
     )
-    follow_nodes: bool = setting(
-        True,
-        "Move pools off gateways whose Node is cordoned, excluded from load balancers or NotReady",
-        allowed="true or false",
+    follow_nodes: bool = flag(
+        True, "Move pools off gateways whose Node is cordoned, excluded from load balancers or NotReady"
     )
 
     @property
@@ -56,11 +54,7 @@ class Kubernetes(Section):
 class Served(Http):
     """The orchestrator's HTTP server: metrics, health checks and the status page."""
 
-    page: bool = setting(
-        False,
-        "Also serve the live page at /, read-only and without a log-in",
-        allowed="true or false",
-    )
+    page: bool = flag(False, "Also serve the live page at /, read-only and without a log-in")
     page_names: Annotated[tuple[HostName, ...], Field(strict=False)] = setting(
         (),
         "Host names by which the page may be opened; addresses and names without a dot always work",
@@ -91,12 +85,12 @@ class OrchestratorConfig(Root):
         "Read pools from a Kubernetes cluster instead of a folder",
         allowed="a mapping with kubeconfig and metallb_namespace, and no manifests beside it",
     )
-    reconcile_every_ms: int = setting(
+    reconcile_every_ms: int = ranged(
         10_000,
         "Time between two full comparisons of actual and desired state, in milliseconds",
-        allowed="1000 to 600000 milliseconds",
-        ge=1000,
-        le=600_000,
+        1000,
+        600_000,
+        "milliseconds",
     )
 
     @model_validator(mode="after")

@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import Field
 
 from orchestrator.config.orchestrator import HostName
-from orchestrator.config.problems import setting
+from orchestrator.config.problems import flag, setting
 from orchestrator.config.sections import ListenAddress, Section
 
 FILE = "page.yaml"
@@ -17,7 +17,7 @@ FILE = "page.yaml"
 class PageSettings(Section):
     """Overrides `http.page` of the orchestrator's configuration."""
 
-    enabled: bool = setting(..., "Serve the live page", allowed="true or false")
+    enabled: bool = flag(..., "Serve the live page")
     listen: ListenAddress | None = setting(
         None, "Serve it also at this address, besides http.listen", allowed="ADDRESS:PORT or null"
     )

@@ -79,13 +79,9 @@ def for_node(
         "http": {"listen": f"{host}:{PORT}"},
         "lan": {"address": address, "targets": list(routers)},
     }
-    sections = {key: defaults[key] | value for key, value in given.items() if _both_maps(defaults.get(key), value)}
+    sections = {key: defaults[key] | given[key] for key in ("etcd", "http", "lan") if isinstance(given.get(key), dict)}
     data = json.dumps(defaults | given | sections, indent=1, default=str).encode()
     return data, files.parse(data, NodeAgentConfig, str(shared))
-
-
-def _both_maps(one: object, other: object) -> bool:
-    return isinstance(one, dict) and isinstance(other, dict)
 
 
 def _has(settings: dict[str, Any], field: str) -> bool:

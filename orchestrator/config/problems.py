@@ -80,6 +80,16 @@ def setting(default: Any, description: str, *, allowed: str, example: Any = NO_V
     return Field(default, description=description, json_schema_extra=extra, **constraints)
 
 
+def flag(default: Any, description: str, **options: Any) -> Any:
+    """Declare a boolean `setting`."""
+    return setting(default, description, allowed="true or false", **options)
+
+
+def ranged(default: Any, description: str, lowest: int, highest: int, unit: str = "") -> Any:
+    """Declare an integer `setting` with inclusive bounds."""
+    return setting(default, description, allowed=f"{lowest} to {highest} {unit}".rstrip(), ge=lowest, le=highest)
+
+
 def quoted(value: Any) -> str:
     """Format a value for an error as `value 'X'`, shortened and on one line. A private key is hidden."""
     if value is NO_VALUE:
@@ -157,7 +167,7 @@ def problems_of(
             value, allowed = detail["input"], detail["input"].cause
         elif isinstance(cause, ValueError):
             value, allowed = detail["input"], str(cause)
-        elif detail["type"] == "model_type" or detail["type"] == "model_attributes_type":
+        elif detail["type"] in ("model_type", "model_attributes_type"):
             value, allowed = detail["input"], _section_text(model, loc)
         else:
             value, allowed = detail["input"], _typed(detail["type"], allowed_of(field) or detail["msg"])

@@ -2,13 +2,14 @@
 
 import ipaddress
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
 from fsm.desired import MAX_EDGES
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import flag, ranged, refuse, setting
 
 DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 NAME_RULE = "a DNS label: 1 to 63 of a-z, 0-9 and '-', not beginning or ending with '-' (RFC 1123)"
@@ -46,18 +47,16 @@ def _etcd_endpoint(text: str) -> str:
     return text if match[1] else f"http://{text}"
 
 
-def _ip_address(text: str) -> str:
-    try:
-        return str(ipaddress.ip_address(text))
-    except ValueError:
-        raise ValueError("an IPv4 or IPv6 address") from None
+def canonical(parse: Callable[[str], object], allowed: str) -> Callable[[str], str]:
+    """Build a validator that returns text as `parse` normalises it, or raises ValueError with `allowed`."""
 
+    def validate(text: str) -> str:
+        try:
+            return str(parse(text))
+        except ValueError:
+            raise ValueError(allowed) from None
 
-def _ipv6_address(text: str) -> str:
-    try:
-        return str(ipaddress.IPv6Address(text))
-    except ValueError:
-        raise ValueError("an IPv6 address") from None
+    return validate
 
 
 def _absolute(path: Path) -> Path:
@@ -69,8 +68,8 @@ def _absolute(path: Path) -> Path:
 
 
 AbsolutePath = Annotated[Path, Field(strict=False), AfterValidator(_absolute)]
-IpAddress = Annotated[str, AfterValidator(_ip_address)]
-Ipv6Address = Annotated[str, AfterValidator(_ipv6_address)]
+IpAddress = Annotated[str, AfterValidator(canonical(ipaddress.ip_address, "an IPv4 or IPv6 address"))]
+Ipv6Address = Annotated[str, AfterValidator(canonical(ipaddress.IPv6Address, "an IPv6 address"))]
 Interface = Annotated[str, Field(pattern=r"^[^\s/]{1,15}$")]
 EtcdEndpoint = Annotated[str, AfterValidator(_etcd_endpoint)]
 ListenAddress = Annotated[str, AfterValidator(_listen_address)]
@@ -101,9 +100,7 @@ class Etcd(Section):
     password_file: AbsolutePath | None = setting(
         None, "File with the password of `username` in its first line", allowed="an absolute path"
     )
-    discover: bool = setting(
-        False, "Agents only: also use the other members that etcd lists, and remember them", allowed="true or false"
-    )
+    discover: bool = flag(False, "Agents only: also use the other members that etcd lists, and remember them")
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
@@ -135,9 +132,7 @@ class Lease(Section):
     renew_every_ms: int = setting(
         1000, "Time between two renewals, in milliseconds", allowed="100 milliseconds to a third of ttl_ms", ge=100
     )
-    heartbeat_every_ms: int = setting(
-        250, "Time between two heartbeats, in milliseconds", allowed="50 to 5000 milliseconds", ge=50, le=5000
-    )
+    heartbeat_every_ms: int = ranged(250, "Time between two heartbeats, in milliseconds", 50, 5000, "milliseconds")
     stale_after_ms: int = setting(
         1000,
         "Time without a heartbeat after which a daemon counts as stale, in milliseconds; only the orchestrator's "
@@ -275,9 +270,7 @@ class Tables(Section):
 
     TOP: ClassVar[int] = 0xFFFF_FFFF
 
-    main: int = setting(
-        254, "On an edge: table for the routes that steer pools to gateways", allowed="1 to 4294967295", ge=1, le=TOP
-    )
+    main: int = ranged(254, "On an edge: table for the routes that steer pools to gateways", 1, TOP)
     signal: int = setting(
         10177,
         "On an edge: table that bgplb's BIRD writes to; no rule may read it",

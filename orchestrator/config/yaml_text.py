@@ -65,7 +65,6 @@ class Ambiguous:
     cause: str
 
     def __str__(self) -> str:
-        """Return the scalar's original text in the YAML file."""
         return self.text
 
 
@@ -120,7 +119,6 @@ def _up_to(found: Iterable[Document], until: Callable[[Document], bool] | None) 
 
 
 def is_ipv6(text: str) -> bool:
-    """Return whether `text` is an IPv6 address."""
     try:
         IPv6Address(text)
     except ValueError:

@@ -6,6 +6,7 @@ Both give the same message. `orchestrator.kube.crds` copies the CEL rules from t
 import ipaddress
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -14,7 +15,7 @@ from pydantic.alias_generators import to_camel
 from pydantic_core import CoreSchema, core_schema
 
 from orchestrator.config.problems import field_names
-from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE
+from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE, canonical
 
 RULES = "x-kubernetes-validations"
 """Schema key that holds the CEL rules."""
@@ -106,11 +107,7 @@ def network(text: str, rule: str) -> Network:
 
 def within(net: Network, around: Network) -> bool:
     """Return True if `net` is a subnet of `around`. Prefixes of different IP versions give False."""
-    if isinstance(net, ipaddress.IPv4Network) and isinstance(around, ipaddress.IPv4Network):
-        return net.subnet_of(around)
-    if isinstance(net, ipaddress.IPv6Network) and isinstance(around, ipaddress.IPv6Network):
-        return net.subnet_of(around)
-    return False
+    return net.version == around.version and net.subnet_of(around)  # type: ignore[arg-type]
 
 
 def prefix(rule: str, lengths: dict[int, tuple[int, int]]) -> Check:
@@ -158,33 +155,9 @@ def matching(pattern: str, rule: str, longest: int) -> Check:
     return Check(check, f"self.matches({cel_text(pattern)})", rule, longest=longest)
 
 
-def _address(text: str) -> str:
-    try:
-        return str(ipaddress.ip_address(text))
-    except ValueError:
-        raise ValueError(ADDRESS_RULE) from None
-
-
-def _part(text: str) -> str:
-    try:
-        return _address(text)
-    except ValueError:
-        pass
-    try:
-        return str(network(text, PART_RULE))
-    except ValueError:
-        raise ValueError(PART_RULE) from None
-
-
 ADDRESS_RULE = "an IP address, such as 192.0.2.10"
-PART_RULE = "an IP address or a prefix without host bits, such as 192.0.2.10 or 192.0.2.0/29"
+_address = canonical(ipaddress.ip_address, ADDRESS_RULE)
 Address = Annotated[str, Check(_address, "isIP(self)", ADDRESS_RULE, longest=LONGEST_PREFIX)]
-AddressOrPrefix = Annotated[
-    str,
-    Check(
-        _part, "isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())", PART_RULE, longest=LONGEST_PREFIX
-    ),
-]
 ASN_RULE = "1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)"
 ENDPOINT_RULE = "an IP address or a host name, without a port (ports follow from tunnel.portBase)"
 HOST_NAME = r"^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?(\.[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?)*$"
@@ -197,10 +170,8 @@ def _asn(number: int) -> int:
 
 
 def _endpoint(text: str) -> str:
-    try:
-        return str(ipaddress.ip_address(text))
-    except ValueError:
-        pass
+    with suppress(ValueError):
+        return _address(text)
     if len(text) > 253 or re.fullmatch(HOST_NAME, text) is None or re.fullmatch(r"[0-9.]+", text):
         raise ValueError(ENDPOINT_RULE)
     return text
@@ -223,22 +194,16 @@ LABEL_KEY_RULE = "a label's key: 1 to 63 of A-Z, a-z, 0-9, '-', '_' and '.', may
 LABEL_VALUE_RULE = "a label's value: at most 63 of A-Z, a-z, 0-9, '-', '_' and '.', with a letter or digit at both ends"
 _WORD = "[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
 _DOMAIN = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*"
-LabelKey = Annotated[str, matching(f"^({_DOMAIN}/)?{_WORD}$", LABEL_KEY_RULE, 253)]
+_LABEL_KEY = f"^({_DOMAIN}/)?{_WORD}$"
+LabelKey = Annotated[str, matching(_LABEL_KEY, LABEL_KEY_RULE, 253)]
 LabelValue = Annotated[str, matching(f"^({_WORD})?$", LABEL_VALUE_RULE, 63)]
-_ALL = "self.all(k, k.size() <= 253 && k.matches({}))"
+_KEYS_RULE = f"self.all(k, k.size() <= 253 && k.matches({cel_text(_LABEL_KEY)}))"
+"""A CEL rule on the whole map, because a CRD schema cannot constrain keys."""
 
 
-@dataclass(frozen=True)
-class _Keys:
-    """Validates label keys with a CEL rule on the map, because a CRD schema cannot constrain keys."""
-
-    def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        """Add the CEL rule to the JSON schema."""
-        rule = {"rule": _ALL.format(cel_text(f"^({_DOMAIN}/)?{_WORD}$")), "message": LABEL_KEY_RULE}
-        return {**handler(schema), RULES: [rule]}
-
-
-Labels = Annotated[dict[LabelKey, LabelValue], _Keys()]
+Labels = Annotated[
+    dict[LabelKey, LabelValue], Field(json_schema_extra={RULES: [{"rule": _KEYS_RULE, "message": LABEL_KEY_RULE}]})
+]
 """Labels to match, as in a selector's matchLabels."""
 Name = Annotated[str, matching(DNS_LABEL, NAME_RULE, 63)]
 NodeName = Annotated[str, matching(NODE_NAME, NODE_NAME_RULE, 63)]

@@ -17,7 +17,7 @@ from fsm.records.forwarding import (
     PortRule,
 )
 from fsm.records.services import PortRange
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import flag, ranged, refuse, setting
 from orchestrator.intent.fields import LONGEST_PREFIX, RULES, Check, Manifest, matching
 
 UNICAST_RULE = "a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20"
@@ -71,8 +71,8 @@ _FORWARD_RELATIONS: list[JsonValue] = [
 
 class _Ports(Manifest):
     protocol: Literal["TCP", "UDP"] = setting(..., "Transport protocol", allowed="TCP or UDP")
-    port: int = setting(..., "The port, or the first of a range", allowed="1 to 65535", ge=1, le=65535)
-    end_port: int | None = setting(None, "The last port of a range", allowed="1 to 65535", ge=1, le=65535)
+    port: int = ranged(..., "The port, or the first of a range", 1, 65535)
+    end_port: int | None = ranged(None, "The last port of a range", 1, 65535)
 
     def _range(self) -> tuple[str, int, int]:
         return self.protocol.lower(), self.port, self.end_port or self.port
@@ -122,13 +122,9 @@ class ForwardSpec(_Ports):
 
     address: Unicast = setting(..., "Address at which the traffic arrives", allowed="an address of the pool")
     to: Unicast | None = setting(None, "Address of the service. Default: each gateway itself", allowed="an IP address")
-    to_port: int | None = setting(
-        None, "Port of the service, or the first of its range. Default: port", allowed="1 to 65535", ge=1, le=65535
-    )
-    masquerade: bool = setting(
-        True,
-        "Use the gateway's address as the source, so that a service on another host replies to the gateway",
-        allowed="true or false",
+    to_port: int | None = ranged(None, "Port of the service, or the first of its range. Default: port", 1, 65535)
+    masquerade: bool = flag(
+        True, "Use the gateway's address as the source, so that a service on another host replies to the gateway"
     )
     check: Literal["EveryPort", "FirstPort", "Connect", "Host", "None"] = setting(
         "EveryPort",
@@ -136,12 +132,12 @@ class ForwardSpec(_Ports):
         "Host: none, for ports that the service opens on demand. None: check nothing",
         allowed="EveryPort, FirstPort, Connect, Host or None",
     )
-    check_interval_seconds: int = setting(
+    check_interval_seconds: int = ranged(
         CHECK_INTERVAL_S,
         "Time between two attempts of the check, in seconds. Three equal results in a row count",
-        allowed=f"1 to {MAX_CHECK_INTERVAL_S} seconds",
-        ge=1,
-        le=MAX_CHECK_INTERVAL_S,
+        1,
+        MAX_CHECK_INTERVAL_S,
+        "seconds",
     )
     udp_request: Request | None = setting(
         None, "Datagram to which a UDP service must reply. Without it, a silent port passes", allowed=REQUEST_RULE
@@ -151,8 +147,7 @@ class ForwardSpec(_Ports):
         """Convert this entry to the record that is stored in etcd as part of the pool's spec."""
         target = self.to or "", self.to_port or self.port, self.masquerade
         check = self.check, self.udp_request or "", self.check_interval_seconds
-        fields = (*self._range(), *target, *check)
-        return Forward(self.address, *fields)
+        return Forward(self.address, *self._range(), *target, *check)
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:

@@ -7,7 +7,7 @@ from typing import Annotated, Literal, Self
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.desired import MAX_EDGES, MAX_GATEWAYS
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import flag, ranged, refuse, setting
 from orchestrator.config.sections import NAME_RULE
 from orchestrator.intent.addresses import ROUTABLE
 from orchestrator.intent.fields import (
@@ -80,20 +80,12 @@ class TunnelSettings(Manifest):
 
     model_config = ConfigDict(json_schema_extra={RULES: [*_no_overlap_rules("ipv4"), *_no_overlap_rules("ipv6")]})
 
-    mtu: int = setting(1280, "MTU of the tunnels, in bytes", allowed="1280 to 1420 bytes", ge=1280, le=1420)
-    keepalive_seconds: int = setting(
-        25,
-        "WireGuard's persistent keepalive; it keeps the NAT mapping open",
-        allowed="1 to 3600 seconds",
-        ge=1,
-        le=3600,
+    mtu: int = ranged(1280, "MTU of the tunnels, in bytes", 1280, 1420, "bytes")
+    keepalive_seconds: int = ranged(
+        25, "WireGuard's persistent keepalive; it keeps the NAT mapping open", 1, 3600, "seconds"
     )
-    port_base: int = setting(
-        51820,
-        "UDP port on each edge for the first gateway; the others get the ports after it",
-        allowed="1024 to 65280",
-        ge=1024,
-        le=65280,
+    port_base: int = ranged(
+        51820, "UDP port on each edge for the first gateway; the others get the ports after it", 1024, 65280
     )
     ipv4: Annotated[str, range_of(4, 16, "10.77.0.0/16"), ROUTABLE] = setting(
         TUNNEL_RANGES["ipv4"],
@@ -121,8 +113,8 @@ class TunnelSettings(Manifest):
 class Bgp(Manifest):
     """The private BGP within the tunnels."""
 
-    hold_time_seconds: int = setting(
-        15, "BGP hold time (RFC 4271); matters only if BFD fails to notice", allowed="3 to 3600 seconds", ge=3, le=3600
+    hold_time_seconds: int = ranged(
+        15, "BGP hold time (RFC 4271); matters only if BFD fails to notice", 3, 3600, "seconds"
     )
 
 
@@ -134,15 +126,9 @@ class Failover(Manifest):
         "How fast BFD notices a dead gateway: fast 3 x 50 ms, lan 3 x 10 ms, wan 3 x 300 ms",
         allowed="fast, lan or wan",
     )
-    preempt: bool = setting(
-        False, "Move pools back to their preferred gateway once it has recovered", allowed="true or false"
-    )
-    preempt_delay_seconds: int = setting(
-        300,
-        "How long that gateway must be ready before pools move back, in seconds",
-        allowed="0 to 86400 seconds",
-        ge=0,
-        le=86_400,
+    preempt: bool = flag(False, "Move pools back to their preferred gateway once it has recovered")
+    preempt_delay_seconds: int = ranged(
+        300, "How long that gateway must be ready before pools move back, in seconds", 0, 86_400, "seconds"
     )
     on_store_loss: Literal["hold", "withdraw"] = setting(
         "hold",
@@ -155,12 +141,12 @@ class Failover(Manifest):
         "When a gateway's agent is silent but traffic flows: `none` leaves its pools there; `move` moves them",
         allowed="none or move",
     )
-    drain_linger_milliseconds: int = setting(
+    drain_linger_milliseconds: int = ranged(
         500,
         "In a planned move: how long the edge still accepts replies from the old gateway, beyond one round trip",
-        allowed="0 to 5000 milliseconds",
-        ge=0,
-        le=5000,
+        0,
+        5000,
+        "milliseconds",
     )
 
 
@@ -212,13 +198,7 @@ class EdgeGatewayManifestSpec(Manifest):
     tunnel: TunnelSettings = setting(TunnelSettings(), "The tunnels", allowed="a mapping")
     bgp: Bgp = setting(Bgp(), "The private BGP", allowed="a mapping with holdTimeSeconds")
     failover: Failover = setting(Failover(), "When and how a pool moves", allowed="a mapping")
-    standbys: int = setting(
-        1,
-        "How many ready standbys you want; with fewer, status warns",
-        allowed="0 to 255",
-        ge=0,
-        le=255,
-    )
+    standbys: int = ranged(1, "How many ready standbys you want; with fewer, status warns", 0, 255)
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:

@@ -254,13 +254,8 @@ def read_objects(
     excess = {broken.who: (broken.problem(reading.origins),) for broken in limits.exceeded(admitted.objects)}
     refused |= excess
     fitting = (obj for obj in admitted.objects if rules.named(obj) not in excess)
-    return replace(
-        _accepted(fitting), refused={who: _capped_for(who, found) for who, found in refused.items() if found}
-    )
-
-
-def _capped_for(who: Named, problems: Sequence[Problem]) -> tuple[Problem, ...]:
-    return tuple(replace(each, object="/".join(who)) for each in capped(problems))
+    listed = {who: tuple(replace(each, object="/".join(who)) for each in capped(all_)) for who, all_ in refused.items()}
+    return replace(_accepted(fitting), refused=listed)
 
 
 def _accepted(objects: Iterable[Object]) -> Intent:

@@ -3,7 +3,7 @@
 Checks across objects are in `orchestrator.intent.rules`. Unknown fields are rejected, never silently ignored.
 """
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 from fsm.records import EdgeGatewaySpec, EdgeSpec, EgressPolicySpec, NetworkGatewaySpec, PoolSpec, Reservation
 from orchestrator.config.problems import setting
@@ -161,11 +161,6 @@ class NetworkEgressPolicy(Manifest):
 
 
 Object = EIPPool | EdgeGateway | NetworkGateway | NetworkEgressPolicy
-KINDS: dict[str, type[EIPPool] | type[EdgeGateway] | type[NetworkGateway] | type[NetworkEgressPolicy]] = {
-    "EIPPool": EIPPool,
-    "EdgeGateway": EdgeGateway,
-    "NetworkGateway": NetworkGateway,
-    "NetworkEgressPolicy": NetworkEgressPolicy,
-}
+KINDS: dict[str, type[Object]] = {model.__name__: model for model in get_args(Object)}
 OUTPUT_KINDS = ("TunnelPeer", "RouteAdvertisement")
 """Kinds that only bgplb writes. They are an error in a manifest folder."""

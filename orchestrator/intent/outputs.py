@@ -42,6 +42,8 @@ class StatedCondition(Manifest):
 
 
 Conditions = Annotated[tuple[StatedCondition, ...], Field(strict=False), Keyed("type")]
+_CONDITIONS = setting((), "Conditions of the object", allowed="a list with type and status", max_length=16)
+_GENERATION = setting(None, "Generation of `spec` that this status describes", allowed="a number")
 
 
 class Released(Manifest):
@@ -56,9 +58,7 @@ class Released(Manifest):
 class EIPPoolStatus(Manifest):
     """Observed state of the pool."""
 
-    observed_generation: int | None = setting(
-        None, "Generation of `spec` that this status describes", allowed="a number"
-    )
+    observed_generation: int | None = _GENERATION
     owner: NodeName | None = setting(None, "Gateway that carries the pool now", allowed=NODE_NAME_RULE)
     addresses_used: int | None = setting(None, "Addresses of the pool that Services use", allowed="a number")
     addresses_free: int | None = setting(
@@ -79,34 +79,26 @@ class EIPPoolStatus(Manifest):
         allowed="a list",
         max_length=128,
     )
-    conditions: Conditions = setting(
-        (), "Conditions of the object", allowed="a list with type and status", max_length=16
-    )
+    conditions: Conditions = _CONDITIONS
 
 
 class EdgeGatewayStatus(Manifest):
     """Observed state of the edges and gateways."""
 
-    observed_generation: int | None = setting(
-        None, "Generation of `spec` that this status describes", allowed="a number"
-    )
+    observed_generation: int | None = _GENERATION
     gateways: int | None = setting(
         None,
         "Gateways that may carry the pools: those in `gateways`, or the nodes that `nodeSelector` finds",
         allowed="a number",
     )
     ready: int | None = setting(None, "Gateways that could take over a pool now", allowed="a number")
-    conditions: Conditions = setting(
-        (), "Conditions of the object", allowed="a list with type and status", max_length=16
-    )
+    conditions: Conditions = _CONDITIONS
 
 
 class NetworkGatewayStatus(Manifest):
     """Observed state of the egress gateway. Address and locator are both set or both absent."""
 
-    observed_generation: int | None = setting(
-        None, "Generation of `spec` that this status describes", allowed="a number"
-    )
+    observed_generation: int | None = _GENERATION
     egress_address: Annotated[tuple[Annotated[str, Field(max_length=43)], ...], Field(strict=False), Keyed()] = setting(
         (), "Public addresses of the tenants", allowed="a list of one or two addresses", max_length=2
     )
@@ -129,17 +121,13 @@ class NetworkGatewayStatus(Manifest):
     )
     standby_gateway_node: NodeName | None = setting(None, "Gateway that would take over", allowed=NODE_NAME_RULE)
     policies: int | None = setting(None, "Number of policies that use this NetworkGateway", allowed="a number")
-    conditions: Conditions = setting(
-        (), "Conditions of the object", allowed="a list with type and status", max_length=16
-    )
+    conditions: Conditions = _CONDITIONS
 
 
 class NetworkEgressPolicyStatus(Manifest):
     """Observed state of the policy."""
 
-    observed_generation: int | None = setting(
-        None, "Generation of `spec` that this status describes", allowed="a number"
-    )
+    observed_generation: int | None = _GENERATION
     state: str | None = setting(
         None,
         "State of the policy's state machine",
@@ -152,9 +140,7 @@ class NetworkEgressPolicyStatus(Manifest):
     serving_gateway_node: NodeName | None = setting(
         None, "Gateway that forwards its packets now", allowed=NODE_NAME_RULE
     )
-    conditions: Conditions = setting(
-        (), "Conditions of the object", allowed="a list with type and status", max_length=16
-    )
+    conditions: Conditions = _CONDITIONS
 
 
 class TunnelPeerSpec(Manifest):
@@ -192,9 +178,7 @@ class TunnelPeerStatus(Manifest):
     edges: Annotated[tuple[PeerEdge, ...], Field(strict=False), Keyed("name")] = setting(
         (), "Its tunnels, one per edge", allowed="a list with name", max_length=64
     )
-    conditions: Conditions = setting(
-        (), "Conditions of the object", allowed="a list with type and status", max_length=16
-    )
+    conditions: Conditions = _CONDITIONS
 
 
 class RouteAdvertisementSpec(Manifest):
@@ -238,6 +222,4 @@ class RouteAdvertisementStatus(Manifest):
     )
     mtu: int | None = setting(None, "MTU of the path, in bytes", allowed="a number")
     last_move: LastMove | None = setting(None, "The last change of gateway", allowed="a mapping")
-    conditions: Conditions = setting(
-        (), "Conditions of the object", allowed="a list with type and status", max_length=16
-    )
+    conditions: Conditions = _CONDITIONS

@@ -7,9 +7,9 @@ from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.records import HealthCheck, LabelRequirement
 from fsm.records.forwarding import MAX_PROXIED
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import flag, ranged, refuse, setting
 from orchestrator.config.sections import NAME_RULE
-from orchestrator.intent.addresses import POOL_LENGTHS, PREFIX_RULE, Entry, PoolEntry, cel_ends, prefixes_of
+from orchestrator.intent.addresses import Entry, PoolEntry, cel_ends, prefixes_of
 from orchestrator.intent.fields import (
     RULES,
     Address,
@@ -30,7 +30,6 @@ from orchestrator.intent.forwarding import ForwardSpec, PortMappingSpec, SharedP
 MAX_PREFIXES = 64
 AGGREGATE_RULE = "an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24"
 
-PoolPrefix = Annotated[str, prefix(PREFIX_RULE, POOL_LENGTHS)]
 Aggregate = Annotated[str, prefix(AGGREGATE_RULE, {4: (0, 32), 6: (0, 128)})]
 AggregateIPv6 = Annotated[
     str, prefix("an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32", {6: (0, 128)})
@@ -102,13 +101,7 @@ class ServiceAllocation(Manifest):
     service_selectors: Selectors = setting(
         (), "Labels of the services that may use the pool", allowed="a list of label selectors", max_length=8
     )
-    priority: int = setting(
-        0,
-        "Order in which MetalLB tries the pools: 1 first, 0 last",
-        allowed="0 to 2147483647",
-        ge=0,
-        le=2**31 - 1,
-    )
+    priority: int = ranged(0, "Order in which MetalLB tries the pools: 1 first, 0 last", 0, 2**31 - 1)
 
 
 class Reservation(Manifest):
@@ -133,7 +126,7 @@ class HealthCheckSpec(Manifest):
     address: Address = setting(
         ..., "Address of the service. `healthCheck` as a whole is optional", allowed="an address of the pool"
     )
-    port: int = setting(..., "TCP port of the service", allowed="1 to 65535", ge=1, le=65535)
+    port: int = ranged(..., "TCP port of the service", 1, 65535)
     path: HttpPath | None = setting(
         None,
         "Path for a GET, which passes with status 200 to 399. Without it the check is a TCP handshake",
@@ -145,18 +138,16 @@ class HealthCheckSpec(Manifest):
         allowed=HOST_RULE,
     )
     scheme: Literal["HTTP", "HTTPS"] = setting("HTTP", "Protocol of the GET", allowed="HTTP or HTTPS")
-    verify_certificate: bool = setting(
-        False,
-        "With HTTPS, fail unless the certificate is valid for `host` and signed by a CA that the gateway trusts",
-        allowed="true or false",
+    verify_certificate: bool = flag(
+        False, "With HTTPS, fail unless the certificate is valid for `host` and signed by a CA that the gateway trusts"
     )
-    interval_seconds: int = setting(
+    interval_seconds: int = ranged(
         2,
         "Time between two attempts, in seconds. An attempt times out after three quarters of it; three equal results "
         "in a row count",
-        allowed="1 to 60 seconds",
-        ge=1,
-        le=60,
+        1,
+        60,
+        "seconds",
     )
 
     def record(self) -> HealthCheck:
@@ -316,12 +307,8 @@ class EIPPoolSpec(Manifest):
         max_length=64,
     )
     gateway_ref: Name = setting(..., "Name of the EdgeGateway", allowed=NAME_RULE)
-    auto_assign: bool = setting(
-        False, "Services that name no pool may get addresses of this one", allowed="true or false"
-    )
-    avoid_buggy_ips: bool = setting(
-        False, "Leave out IPv4 addresses that end in .0 or .255", allowed="true or false", alias="avoidBuggyIPs"
-    )
+    auto_assign: bool = flag(False, "Services that name no pool may get addresses of this one")
+    avoid_buggy_ips: bool = flag(False, "Leave out IPv4 addresses that end in .0 or .255", alias="avoidBuggyIPs")
     excluded: Annotated[tuple[Entry, ...], Field(strict=False), Keyed()] = setting(
         (),
         "Addresses that no service gets from now on; a service that has one keeps it",
@@ -365,19 +352,13 @@ class EIPPoolSpec(Manifest):
         allowed="a list of up to 64 mappings with address, protocol and port",
         max_length=64,
     )
-    proxy_neighbors: bool = setting(
-        False,
-        f"The edges answer ARP and NDP for the pool's addresses (at most {MAX_PROXIED}), which are on their link",
-        allowed="true or false",
+    proxy_neighbors: bool = flag(
+        False, f"The edges answer ARP and NDP for the pool's addresses (at most {MAX_PROXIED}), which are on their link"
     )
-    keep_addresses: bool = setting(
-        True,
-        "A service keeps its first address: bgplb writes it into the service, for MetalLB",
-        allowed="true or false",
+    keep_addresses: bool = flag(
+        True, "A service keeps its first address: bgplb writes it into the service, for MetalLB"
     )
-    advertise_when_empty: bool = setting(
-        True, "Announce the pool also while no service has an address of it", allowed="true or false"
-    )
+    advertise_when_empty: bool = flag(True, "Announce the pool also while no service has an address of it")
     service_allocation: ServiceAllocation = setting(
         ServiceAllocation(), "Which services may use it", allowed="a mapping with namespaces and priority"
     )
@@ -388,11 +369,7 @@ class EIPPoolSpec(Manifest):
         "Manual: only `bgplb pool move`, a drain or its gateway's orderly shutdown moves the pool, no failure",
         allowed="Automatic, PerEdge or Manual",
     )
-    hold: bool = setting(
-        False,
-        "Keep the pool where it is, also if its gateway dies; moves and drains are refused, too",
-        allowed="true or false",
-    )
+    hold: bool = flag(False, "Keep the pool where it is, also if its gateway dies; moves and drains are refused, too")
 
     @property
     def prefixes(self) -> list[tuple[int, str]]:
@@ -441,31 +418,31 @@ class EIPPoolSpec(Manifest):
         nets = [(index, ipaddress.ip_network(text)) for index, text in self.prefixes]
         if len(nets) > MAX_PREFIXES:
             refuse([("addresses", f"at most {MAX_PREFIXES} prefixes, but it takes {len(nets)} to cover its ranges")])
-        broken = self._address_errors(nets)
+        broken, check = self._address_errors(nets), self.health_check
+        reserved = [each.address for each in self.reservations]
         broken += overlap_errors("portMappings", [each.record() for each in self.port_mappings])
         broken += overlap_errors("forwards", [each.record() for each in self.forwards])
         for field, given in (
             ("portMappings.{}.to", [each.to for each in self.port_mappings]),
             ("forwards.{}.address", [each.address for each in self.forwards]),
             ("excluded.{}", self.excluded),
-            ("reservations.{}.address", [each.address for each in self.reservations]),
-            ("healthCheck.address", [self.health_check.address] if self.health_check else []),
+            ("reservations.{}.address", reserved),
+            ("healthCheck.address", [check.address] if check else []),
         ):
             for index, text in enumerate(given):
                 parts = map(ipaddress.ip_network, prefixes_of(text))
                 if not all(any(within(part, net) for _, net in nets) for part in parts):
                     broken.append((field.format(index), OF_POOL))
-        if self.health_check and "%" in self.health_check.address:
+        if check and "%" in check.address:
             broken.append(("healthCheck.address", "an address without a zone"))
-        if self.health_check and self.health_check.host and not self.health_check.path:
+        if check and check.host and not check.path:
             broken.append(("healthCheck.host", WITH_PATH))
-        if (check := self.health_check) and check.scheme == "HTTPS" and not check.path:
+        if check and check.scheme == "HTTPS" and not check.path:
             broken.append(("healthCheck.scheme", HTTPS_WITH_PATH))
         if check and check.verify_certificate and not (check.scheme == "HTTPS" and check.host):
             broken.append(("healthCheck.verifyCertificate", WITH_HTTPS_AND_HOST))
         if self.failover == "PerEdge" and self.session_addresses:
             broken.append(("failover", ONE_OWNER))
-        reserved = [each.address for each in self.reservations]
         for index, address in enumerate(reserved):
             if address in reserved[:index]:
                 broken.append((f"reservations.{index}.address", "an address that is not in the list already"))

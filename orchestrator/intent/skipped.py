@@ -93,11 +93,6 @@ def _reason(name: str) -> str:
     return "a hidden file" if name.startswith(".") else "not a file named *.yaml, *.yml or *.json in lower case"
 
 
-def _most_bytes(path: Path) -> int:
-    """Return how much of a skipped file is searched: all of one that could have been a manifest."""
-    return MAX_FILE_BYTES if path.suffix.lower() in (".yaml", ".yml", ".json") else MAX_BYTES
-
-
 def search(folder: Path, read: Container[str]) -> Iterator[Skipped]:
     """Yield each file below `folder` that is not a loaded manifest (`read`), with the bgplb objects that it defines."""
     total = 0
@@ -109,8 +104,9 @@ def search(folder: Path, read: Container[str]) -> Iterator[Skipped]:
             elif total > MAX_SEARCHED_BYTES:
                 yield Skipped(skipped.file, f"more than {MAX_SEARCHED_BYTES} bytes to search", None)
             else:
+                may_be_manifest = path.suffix.lower() in (".yaml", ".yml", ".json")
                 with path.open("rb") as stream:
-                    data = stream.read(_most_bytes(path) + 1)
+                    data = stream.read((MAX_FILE_BYTES if may_be_manifest else MAX_BYTES) + 1)
                 total += len(data)
                 objects = objects_in(data, parse=total <= MAX_PARSED_BYTES)
                 reason = skipped.reason if objects is not None else "too large to search"

@@ -6,10 +6,11 @@ MetalLB would revoke it immediately.
 
 from collections.abc import Iterable
 from functools import lru_cache
-from ipaddress import ip_address, ip_network, summarize_address_range
+from ipaddress import ip_network
 
 from fsm.overlap import Span, span
 from fsm.records import PoolSpec
+from orchestrator.intent.addresses import prefixes_of
 from orchestrator.kube.in_use import AddressesInUse, text
 
 MOST_KEPT = 256
@@ -142,13 +143,7 @@ def shrunk(before: tuple[str, ...], now: tuple[str, ...], used: AddressesInUse |
     held = [prefix for prefix, parts in lost.items() if parts and (used is None or any(map(used.count, parts)))]
     around = [*map(span, held)]
     kept = [prefix for prefix in now if not any(_within(span(prefix), each) for each in around)]
-    return (*kept, *held), tuple(net for prefix in held for part in lost[prefix] for net in _prefixes(part))
-
-
-def _prefixes(part: Span) -> list[str]:
-    """The shortest list of prefixes that covers the range exactly."""
-    first, last = (ip_address(text(part[0], number)) for number in part[1:])
-    return [str(net) for net in summarize_address_range(first, last)]
+    return (*kept, *held), tuple(net for prefix in held for part in lost[prefix] for net in prefixes_of(_text(part)))
 
 
 def _within(inner: Span, outer: Span) -> bool:

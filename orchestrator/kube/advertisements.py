@@ -22,11 +22,8 @@ def resources(namespace: str) -> tuple[Resource, ...]:
 
 def taking(pool: str, found: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
     """Return KIND/NAME of each MetalLB advertisement that selects the pool. `found` lists them all by kind."""
-    return tuple(
-        sorted(
-            f"{kind}/{each.metadata.name}" for kind, all_ in found.items() for each in all_ if takes(each.spec, (pool,))
-        )
-    )
+    taken = (f"{kind}/{each.metadata.name}" for kind in found for each in found[kind] if takes(each.spec, (pool,)))
+    return tuple(sorted(taken))
 
 
 def takes(spec: Json, pools: Iterable[str]) -> bool:

@@ -60,7 +60,6 @@ class Allocation:
         `changed` receives the IPs that Services gain or release. It is also called if their policy or ports change.
         """
         self._wall_ms, self._pools, self._changed = wall_ms, pools, changed
-        self._condition = api.in_group(WAITING_CONDITION)
         self._in_group = api.in_group
         self._observed: dict[str, Served | None] = {}
         self._confirmed: dict[str, Served | None] = {}
@@ -78,8 +77,7 @@ class Allocation:
         """Each pool's state when its Services were last queued."""
 
     def _on_service(self, before: Service | None, now: Service | None) -> None:
-        head = (now or before or Service()).metadata
-        key = f"{head.namespace}/{head.name}"
+        key = (now or before or Service()).key
         if before is not None and before.allocated:
             self._classes -= Counter([before.balancer])
         if now is not None and now.allocated:
@@ -167,7 +165,7 @@ class Allocation:
             why = service_annotations.why_none(
                 service, spec, self.used, self._pools.metallb(), self._served_class(service)
             )
-        return patches.for_waiting(service, why, iso(self._wall_ms()) or "", self._condition)
+        return patches.for_waiting(service, why, iso(self._wall_ms()) or "", self._in_group(WAITING_CONDITION))
 
     def _served_class(self, service: Service) -> str | None:
         """MetalLB's `loadBalancerClass`, configured or inferred from Services with addresses; None if unknown."""

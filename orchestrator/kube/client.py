@@ -27,11 +27,10 @@ MANAGER = "bgplb"
 """The default field manager for server-side apply."""
 
 
-class _Status(msgspec.Struct, frozen=True):
+class ErrorBody(msgspec.Struct, frozen=True):
     """The body of an API server's error response."""
 
     code: int = 0
-    reason: str = ""
     message: str = ""
 
 
@@ -90,7 +89,6 @@ class Api:
         return self.group + name.removeprefix(GROUP) if name.startswith(f"{GROUP}/") else name
 
     async def close(self) -> None:
-        """Close all connections."""
         session, self._session = self._session, None
         if session is not None:
             await session.close()
@@ -162,7 +160,7 @@ class Api:
         if response.status == 401:
             await self.close()
         try:
-            text = msgspec.json.decode(data, type=_Status).message
+            text = msgspec.json.decode(data, type=ErrorBody).message
         except msgspec.MsgspecError:
             text = data[:200].decode(errors="replace")
         after = response.headers.get("Retry-After", "")

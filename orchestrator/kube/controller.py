@@ -6,6 +6,8 @@ the leader continues with the configuration already in etcd.
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NoReturn
 
@@ -47,24 +49,20 @@ from orchestrator.store.port import Change
 RETRY_S = 1.0
 
 
+@dataclass(eq=False, repr=False)
 class Controller:
     """Runs the Kubernetes integration whenever this replica is the leader."""
 
-    def __init__(
-        self,
-        settings: Kubernetes,
-        keys: Keys,
-        leader: Leader,
-        clock: Clock,
-        wall_ms: Callable[[], int],
-        lease_ttl_ms: int,
-        log: Callable[..., None],
-    ) -> None:
-        self.settings, self.keys, self.leader, self.clock = settings, keys, leader, clock
-        self.wall_ms, self.lease_ttl_ms, self.log = wall_ms, lease_ttl_ms, log
-        self._touched: set[str] = set()
-        self.term: Term | None = None
-        """The controller state of the current leadership term; None on a follower."""
+    settings: Kubernetes
+    keys: Keys
+    leader: Leader
+    clock: Clock
+    wall_ms: Callable[[], int]
+    lease_ttl_ms: int
+    log: Callable[..., None]
+    term: "Term | None" = field(default=None, init=False)
+    """The controller state of the current leadership term; None on a follower."""
+    _touched: set[str] = field(default_factory=set, init=False)
 
     def saw(self, changes: Iterable[Change]) -> None:
         """Note which etcd keys changed. The Kubernetes status updates follow later, so that they delay no failover."""
@@ -76,10 +74,8 @@ class Controller:
         """Yield, in parsed form, the etcd keys that changed since the last call."""
         keys, self._touched = self._touched, set()
         for key in keys:
-            try:
+            with suppress(ValueError):
                 yield self.keys.parse(key)
-            except ValueError:
-                continue
 
     def problems(self) -> tuple[str, ...]:
         """Return the current errors in reading from or writing to the Kubernetes API; empty on a follower."""
@@ -138,14 +134,11 @@ class Term:
         self._writer: StatusWriter = StatusWriter(api, self._watched, self._feed, controller.leader, *ports)
 
     def _watch(self, api: Api) -> Watched:
-        settings, clock = self._controller.settings, self._clock
+        settings, clock, label = self._controller.settings, self._clock, self._controller.settings.vpc_label_prefix
 
         def follow(resource: Resource) -> Followed[Object]:
             changed = self._input_changed if resource in (POOLS, GROUPS) else self._output_changed
             return Followed(api, resource, Decoder(Object).decode, clock, partial(changed, resource))
-
-        def invalidate() -> None:
-            self._feed.invalidate()
 
         objects = {each: follow(each) for each in (POOLS, GROUPS, PEERS, ROUTES)}
         pools = Pools(
@@ -164,7 +157,7 @@ class Term:
             Followed(api, NODES, Decoder(ClusterNode).decode, clock, self._node_changed),
             Allocation(api, clock, self._controller.wall_ms, self._controller.log, pools, self._addresses_changed),
             Endpoints(api, clock, lambda key: self._feed.endpoints_changed(key)),
-            Tenancy(api, clock, self._cache, settings.vpc_label_prefix, invalidate, self._look, self._look_now),
+            Tenancy(api, clock, self._cache, label, lambda: self._feed.invalidate(), self._look, self._look_now),
         )
 
     def problems(self) -> tuple[str, ...]:

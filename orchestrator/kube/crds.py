@@ -251,12 +251,9 @@ def _description(schema: Json) -> str:
     text = " ".join(schema.get("description", "").split()).rstrip(".")
     allowed = f"Allowed: {schema['allowed']}" if "allowed" in schema else ""
     default = schema.get("default")
-    default_text = "" if default in (None, "") or isinstance(default, dict | list) else f"Default: {_plain(default)}"
+    plain = str(default).lower() if isinstance(default, bool) else default
+    default_text = "" if default in (None, "") or isinstance(default, dict | list) else f"Default: {plain}"
     return "".join(f"{part}. " for part in (text, allowed, default_text) if part).strip()
-
-
-def _plain(value: bool | int | str) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def model_schema(model: type[BaseModel]) -> Json:
@@ -317,7 +314,6 @@ class Plain(yaml.SafeDumper):
     """A YAML dumper that emits no anchors or aliases."""
 
     def ignore_aliases(self, data: Any) -> bool:
-        """Return True, so that PyYAML writes repeated values in full instead of as aliases."""
         return True
 
 

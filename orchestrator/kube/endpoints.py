@@ -34,7 +34,6 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True, order=True, gc=Fals
 
     @property
     def version(self) -> int:
-        """The IP version."""
         return 6 if ":" in self.address else 4
 
 

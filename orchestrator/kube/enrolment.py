@@ -21,6 +21,7 @@ LOOK_EVERY_S = 10.0
 """Short, because an ending gateway pod removes the certificate, also if the node is labelled again at once."""
 LONGEST_WAIT_S = 60.0
 END = b"-----END CERTIFICATE-----\n"
+_decode = msgspec.json.Decoder(Request).decode
 
 
 class Enrolment:
@@ -62,18 +63,14 @@ class Enrolment:
         }
         kind = {"apiVersion": REQUESTS.api_version, "kind": REQUESTS.kind}
         body = {**kind, "metadata": {"generateName": f"{USER}{self._node}-"}, "spec": spec}
-        found = self._read(await self._api.call("POST", REQUESTS.path, body=body))
+        found = _decode(await self._api.call("POST", REQUESTS.path, body=body))
         self._log.info("certificate requested", request=found.metadata.name)
         while not found.status.certificate:
             if found.is_said("Denied") or found.is_said("Failed"):
                 raise Unfit("; ".join(each.message for each in found.status.conditions))
             await self._clock.sleep(ASK_EVERY_S)
-            found = self._read(await self._api.call("GET", f"{REQUESTS.path}/{found.metadata.name}"))
+            found = _decode(await self._api.call("GET", f"{REQUESTS.path}/{found.metadata.name}"))
         own, end, ca = found.status.certificate.partition(END)
         state_file.write(self._ca, ca)
         state_file.write(self._certificate, own + end)
         self._log.info("certificate installed", file=str(self._certificate))
-
-    @staticmethod
-    def _read(data: bytes) -> Request:
-        return msgspec.json.decode(data, type=Request)

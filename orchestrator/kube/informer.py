@@ -11,7 +11,7 @@ from typing import Generic, NoReturn, Protocol, TypeVar
 import msgspec
 
 from fsm.ports import Clock
-from orchestrator.kube.client import Api, ApiError, TooLarge
+from orchestrator.kube.client import Api, ApiError, ErrorBody, TooLarge
 from orchestrator.kube.resources import Head, Resource
 
 PAGE = 250
@@ -42,7 +42,6 @@ class HasMetadata(Protocol):
     @property
     def metadata(self) -> Head:
         """The object's name, namespace and version."""
-        ...
 
 
 T = TypeVar("T", bound=HasMetadata)
@@ -67,11 +66,6 @@ class _Frame(msgspec.Struct):
 
 class _Bookmark(msgspec.Struct):
     metadata: Head = Head()
-
-
-class _Status(msgspec.Struct):
-    code: int = 0
-    message: str = ""
 
 
 @contextmanager
@@ -238,7 +232,7 @@ class Followed(Generic[T]):
                 frame = msgspec.json.decode(line, type=_Frame)
                 version = msgspec.json.decode(frame.object, type=_Bookmark).metadata.resource_version
             if frame.type == "ERROR":
-                status = msgspec.json.decode(frame.object, type=_Status)
+                status = msgspec.json.decode(frame.object, type=ErrorBody)
                 raise ApiError(status.code, status.message)
         except msgspec.MsgspecError as error:
             raise ApiError(0, f"{self.resource.path}: invalid watch event: {error}") from None

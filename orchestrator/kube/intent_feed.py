@@ -3,7 +3,6 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from itertools import chain
 from math import inf
 
@@ -15,15 +14,13 @@ from orchestrator.kube.endpoints import Endpoint
 from orchestrator.kube.informer import Key
 from orchestrator.kube.node_lifecycle import NodeLifecycle
 from orchestrator.kube.pool_services import Cluster, ServiceTracker
-from orchestrator.kube.resources import (
-    GROUPS,
-    POOLS,
-)
+from orchestrator.kube.resources import GROUPS, POOLS
 from orchestrator.kube.service import Served, Service
 from orchestrator.kube.service_status import served
 from orchestrator.kube.source import Accepted, fit, state_intent
 from orchestrator.kube.views import LOOK_S, Leader, Watched
 from orchestrator.kube.workqueue import Subject
+from orchestrator.store.tasks import wait_for_event
 
 REST_S = 0.05
 """The minimum interval between two computations of the desired configuration, which tenants can trigger."""
@@ -90,11 +87,8 @@ class IntentFeed:
         wanted, nodes = (self._watched.objects[POOLS], self._watched.objects[GROUPS]), self._watched.nodes
         stated, before = Intent(), Before()
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(
-                    None if self._tracker.due_s == inf else self._tracker.due_s - self._clock.now()
-                ):
-                    await self.wake.wait()
+            due_s = self._tracker.due_s
+            await wait_for_event(self.wake, None if due_s == inf else due_s - self._clock.now())
             self.wake.clear()
             self.endpoints_stale = False
             # Poll, because the last informer to sync triggers no callback if its list is empty.

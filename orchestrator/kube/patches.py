@@ -1,7 +1,7 @@
 """Pure functions that compare Kubernetes objects with their desired state and yield the API writes needed."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from fsm.listing import few
@@ -60,7 +60,6 @@ class Shelf(Protocol):
 
     def get(self, name: str, /) -> Object | None:
         """Return the cached Kubernetes object with this name, or None."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +123,7 @@ def for_pool(name: str, known: Knowledge, present: Present, beside: Beside) -> I
     if not present.without_metallb[0]:
         if spec is not None and not spec.deleted:
             yield from _metallb_pools(spec, present, beside.used)
-        elif cleaned_up and found is not None and found.metadata.deletion_timestamp is not None:
+        elif found is not None and _is_finalised(found, cleaned_up):
             yield from (_metallb_pool(each, None, present) for each in managed)
     yield from _route(name, known, present, beside)
     problems = beside.problems.get((POOLS.kind, name), ())
@@ -155,7 +154,8 @@ def _metallb_pools(spec: PoolSpec, present: Present, used: AddressesInUse | None
         return  # the Services have not been listed yet
     wanted = address_pools(spec, used or AddressesInUse())
     main, reserved = _pool_names(spec.name)
-    freed = set(_addresses(present.address_pools.get(reserved))) - set(wanted.get(reserved, {}).get("addresses", ()))
+    held = (present.address_pools.get(reserved) or Object()).spec.get("addresses", ())
+    freed = set(held) - set(wanted.get(reserved, {}).get("addresses", ()))
     for name in (reserved, main) if freed else (main, reserved):
         pool, desired = present.address_pools.get(name), wanted.get(name)
         if pool is not None and not _is_ours(pool):
@@ -163,10 +163,6 @@ def _metallb_pools(spec: PoolSpec, present: Present, used: AddressesInUse | None
         wrong = desired is not None and (pool is None or not _contains(pool.spec, desired))
         if wrong or (desired is None and pool is not None):
             yield _metallb_pool(name, desired, present)
-
-
-def _addresses(pool: Object | None) -> tuple[str, ...]:
-    return tuple(pool.spec.get("addresses", ())) if pool is not None else ()
 
 
 def _metallb_pool(name: str, wanted: Json | None, present: Present) -> Write:
@@ -219,9 +215,8 @@ def for_group(name: str, known: Knowledge, present: Present, beside: Beside) -> 
     if _is_finalised(found, cleaned_up):
         return
     problems = beside.problems.get((GROUPS.kind, name), ())
-    yield from status_of(
-        GROUPS, found, group_status(known, name, found.metadata.generation, problems, beside.seen), beside.now
-    )
+    status = group_status(known, name, found.metadata.generation, problems, beside.seen)
+    yield from status_of(GROUPS, found, status, beside.now)
 
 
 def for_peer(name: str, known: Knowledge, present: Present, beside: Beside) -> Iterator[Write]:
@@ -283,7 +278,7 @@ def for_served(found: Service, wanted: Served | None, now: str, in_group: Callab
 
 
 def _to_service(found: Service, body: Json, manager: str, news: tuple[Json, ...] = ()) -> Write:
-    resource = replace(SERVICES, namespace=found.metadata.namespace)
+    resource = SERVICES.within(found.metadata.namespace)
     return Write(resource, found.metadata.name, body, "status", found.metadata.uid, manager, news)
 
 
@@ -314,20 +309,12 @@ def status_of(
     resource: Resource, found: Object, status: Json, now: str, news: tuple[Json, ...] = ()
 ) -> Iterator[Write]:
     """Yield the API write that sets the status of the Kubernetes object `found`, unless it already has that status."""
-    before = {each.get("type"): each for each in found.status.get("conditions", ())}
-    stamped = [
-        each | {"lastTransitionTime": _since(before.get(each["type"]), each, now)} for each in status["conditions"]
-    ]
+    before = found.status.get("conditions", ())
+    since = {(each.get("type"), each.get("status")): each.get("lastTransitionTime") for each in before}
+    stamped = [c | {"lastTransitionTime": since.get((c["type"], c["status"])) or now} for c in status["conditions"]]
     status = status | {"conditions": stamped}
     if found.status != status and _normalised(found.status) != _normalised(status):
         yield Write(resource, found.metadata.name, {"status": status}, "status", news=news)
-
-
-def _since(before: Json | None, wanted: Json, now: str) -> str:
-    """A condition's lastTransitionTime: `now` if its status changed, otherwise the previous value."""
-    if before is None or before.get("status") != wanted["status"]:
-        return now
-    return str(before.get("lastTransitionTime") or now)
 
 
 def _contains(found: Json, wanted: Json) -> bool:

@@ -6,7 +6,7 @@ MetalLB does the allocation and is the authority on which addresses are free.
 from collections.abc import Iterable, Mapping
 
 from fsm.listing import few
-from fsm.overlap import span
+from fsm.overlap import meet, span
 from fsm.records import PoolSpec
 from fsm.wording import shown
 from orchestrator.kube.address_ranges import is_open, left, room
@@ -54,8 +54,7 @@ def _reserved(service: Service, pool: PoolSpec) -> list[str]:
 
 
 def _inside(pool: PoolSpec, address: str) -> bool:
-    version, number, _ = span(address)
-    return any(net[0] == version and net[1] <= number <= net[2] for net in map(span, pool.addresses))
+    return any(meet(span(address), span(prefix)) for prefix in pool.addresses)
 
 
 def why_none(
@@ -102,10 +101,9 @@ def _refused(service: Service, pool: PoolSpec) -> Reason | None:
 
 def _not_free(service: Service, pool: PoolSpec, used: AddressesInUse) -> Reason | None:
     """Return why the pool has no address for the Service (taken, excluded or none free), or None if it has one."""
-    key = f"{service.metadata.namespace}/{service.metadata.name}"
     wanted = service.asked or _reserved(service, pool)
     for address in wanted:
-        if used.holder(address) not in ("", key):
+        if used.holder(address) not in ("", service.key):
             return "AddressTaken", f"{address} is in use by the Service {used.holder(address)}"
         if address not in _reserved(service, pool) and not is_open(pool, address):
             return "AddressExcluded", f"{address} is in spec.excluded, or its prefix is being removed"

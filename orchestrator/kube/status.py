@@ -41,9 +41,6 @@ def views(known: Knowledge, now_s: float) -> Views:
     return {name: view_gateway(name, group, world) for group in groups for name in group.gateways}
 
 
-# ---- conditions --------------------------------------------------------------------------------------------------
-
-
 def condition(type_: str, holds: bool, reason: str, message: str, generation: int = 0) -> Json:
     """Build a Kubernetes condition, without `lastTransitionTime`."""
     status = "True" if holds else "False"
@@ -91,17 +88,13 @@ def degrade(status: Json, reason: str, message: str) -> None:
         found |= {"status": "True", "reason": reason, "message": message + more}
 
 
-# ---- one function for each kind ----------------------------------------------------------------------------------
-
-
 def pool_status(
     known: Knowledge, name: str, generation: int, problems: Sequence[str], used: AddressesInUse | None, metallb: Json
 ) -> Json:
     """Build an EIPPool's `status`. `used` is None until Services are listed; `metallb` is the Allocatable condition."""
     record, spec = known.pools.get(name), known.pool_specs().get(name)
     if record is None:
-        waiting = condition("Ready", False, "Pending", "waiting for the leader", generation)
-        conditions = [waiting] if not problems else []
+        conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
     else:
         conditions = _pool_conditions(record, generation)
     status: Json = {"observedGeneration": generation}
@@ -130,9 +123,7 @@ def group_status(known: Knowledge, name: str, generation: int, problems: Sequenc
     named = group.gateways if group is not None else ()
     ready = [gateway for gateway in named if gateway in seen and seen[gateway].usable]
     if group is None:
-        conditions = (
-            [condition("Ready", False, "Pending", "waiting for the leader", generation)] if not problems else []
-        )
+        conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
     else:
         not_ready = [gateway for gateway in named if gateway not in ready]
         text = f"not ready: {few(not_ready)}" if not_ready else "all gateways are ready"

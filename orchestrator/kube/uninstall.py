@@ -7,6 +7,7 @@ import structlog
 
 from fsm.ports import Clock
 from orchestrator.kube.client import Api, ApiError
+from orchestrator.kube.resources import Head
 
 POLL_S = 0.5
 CLEANUP = "cleanup"
@@ -31,10 +32,6 @@ class _Status(msgspec.Struct, frozen=True, rename="camel"):
     desired_number_scheduled: int = 0
 
 
-class _Head(msgspec.Struct, frozen=True):
-    name: str = ""
-
-
 class _Spec(msgspec.Struct, frozen=True, rename="camel"):
     node_name: str = ""
 
@@ -42,7 +39,7 @@ class _Spec(msgspec.Struct, frozen=True, rename="camel"):
 class _Object(msgspec.Struct, frozen=True):
     """A Pod or a DaemonSet."""
 
-    metadata: _Head = _Head()
+    metadata: Head = Head()
     spec: _Spec = _Spec()
     status: _Status = _Status()
 

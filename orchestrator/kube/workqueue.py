@@ -2,8 +2,6 @@
 
 import asyncio
 from collections.abc import Callable, Iterable
-from contextlib import suppress
-from dataclasses import replace
 from heapq import heappop, heappush
 from typing import NoReturn
 
@@ -12,6 +10,7 @@ from orchestrator.daemon.clock import iso
 from orchestrator.kube.client import Api, ApiError
 from orchestrator.kube.patches import Write
 from orchestrator.kube.resources import EVENTS, Json
+from orchestrator.store.tasks import wait_for_event
 
 IN_FLIGHT = 16
 GATHER_S = 0.2
@@ -98,9 +97,7 @@ class Mirror:
         """Sleep until the next object is due or the queue changes."""
         first_s = self._first_s() if len(self._busy) < IN_FLIGHT else None
         left_s = None if first_s is None else max(first_s, self._paused_until_s) - self._clock.now()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(left_s):
-                await self._wake.wait()
+        await wait_for_event(self._wake, left_s)
 
     async def _reconcile(self, subject: Subject) -> None:
         """Reconcile one object, requeuing it with exponential back-off after an API error."""
@@ -185,7 +182,7 @@ class Mirror:
         """Create an Event, best effort: the object's conditions carry the same information."""
         now_ms = self._wall_ms()
         name = f"{event['regarding']['name'][:200]}.{now_ms:x}{self.writes % 4096:03x}"
-        events = replace(EVENTS, namespace=event["regarding"].get("namespace", EVENTS.namespace))
+        events = EVENTS.within(event["regarding"].get("namespace", EVENTS.namespace))
         head = {
             "apiVersion": EVENTS.api_version,
             "kind": EVENTS.kind,

@@ -3,8 +3,6 @@
 The key identifies the writer, because etcd roles confine each daemon to its own keys (`orchestrator.store.auth`). A
 name, role or id inside the value must match the key. `RULES` has a validator for each field. Free text is truncated;
 any other violation rejects the whole record.
-
-An epoch is the increasing number that the leader attaches to a routing change, so that edges reject stale ones.
 """
 
 import binascii
@@ -127,13 +125,10 @@ def measured(value: float | None) -> float | None:
 
 def public_key(value: str) -> str:
     """Accept a WireGuard public key, or the empty string."""
-    try:
-        good = not value or (len(value) == 44 and len(binascii.a2b_base64(value, strict_mode=True)) == 32)
-    except ValueError:
-        good = False
-    if not good:
-        raise ValueError(f"{shown(value, 50)!r} is not a public key: expected 32 bytes in base64, 44 characters")
-    return value
+    with suppress(ValueError):
+        if not value or (len(value) == 44 and len(binascii.a2b_base64(value, strict_mode=True)) == 32):
+            return value
+    raise ValueError(f"{shown(value, 50)!r} is not a public key: expected 32 bytes in base64, 44 characters")
 
 
 def certificate(value: str) -> str:

@@ -125,8 +125,6 @@ class SetPassword:
 
 @dataclass(frozen=True, slots=True)
 class GiveRole:
-    """Give a user a role."""
-
     user: str
     role: str
 
@@ -136,8 +134,6 @@ class GiveRole:
 
 @dataclass(frozen=True, slots=True)
 class TakeRole:
-    """Take a role from a user."""
-
     user: str
     role: str
 
@@ -157,8 +153,6 @@ class DeleteUser:
 
 @dataclass(frozen=True, slots=True)
 class DeleteRole:
-    """Delete a role."""
-
     role: str
 
     def __str__(self) -> str:

@@ -5,11 +5,13 @@ import pwd
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from fsm.ports import Clock
 from orchestrator.config.sections import Etcd
-from orchestrator.store.etcd import EtcdStore, Login, Tls
+from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd_login import Login, Tls
 from orchestrator.store.secret_files import SecretFileError, read_password, read_secret
 
 UNIT_USER = "bgplb"
@@ -105,9 +107,5 @@ def open_store(etcd: Etcd, clock: Clock) -> EtcdStore:
     Raises OSError, with its file name, when a certificate, key or password can't be read, or when others may read a
     key or password too.
     """
-    login = read_login(etcd)
-
-    def again(known: Login) -> Login:
-        return read_login(etcd, known)
-
+    login, again = read_login(etcd), partial(read_login, etcd)
     return EtcdStore(etcd.endpoints, clock, login.tls, login.username, login.password, read_again=again)

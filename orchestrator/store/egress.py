@@ -1,7 +1,4 @@
-"""Builds the input of the egress policy state machine from the cached etcd records.
-
-An egress policy gives a tenant internet access. An attachment is a tenant's network (interface and VRF) on a node.
-"""
+"""Builds the input of the egress policy state machine from the cached etcd records."""
 
 from weakref import WeakKeyDictionary
 

@@ -13,7 +13,6 @@ from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import (
-    Change,
     CreatedAt,
     Delete,
     Guard,
@@ -112,9 +111,9 @@ class Election:
         self._resigned = False
         self._wake = asyncio.Event()
         self._key = keys.leader
-        self._leaders = Mirror(store, self._key, clock, repair_every_s, self._on_leader)
+        self._leaders = Mirror(store, self._key, clock, repair_every_s, lambda _changes: self._wake.set())
         self._beats = beats
-        heartbeat.on_commit = self._on_own_beat
+        heartbeat.on_commit = lambda _revision: self._wake.set()
         self.takeovers = 0
         """Leaders that this follower declared dead."""
 
@@ -155,12 +154,6 @@ class Election:
             return
         with suppress(Unavailable, Indeterminate):
             await self._store.txn([CreatedAt(self._key, revision)], [Delete(self._key)])
-
-    def _on_leader(self, _changes: tuple[Change, ...]) -> None:
-        self._wake.set()
-
-    def _on_own_beat(self, _revision: int) -> None:
-        self._wake.set()
 
     async def _ticks(self) -> None:
         while True:

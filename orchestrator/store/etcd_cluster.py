@@ -1,12 +1,12 @@
 """Reads and changes the membership of an etcd cluster over gRPC."""
 
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from fsm.ports import Clock
 from orchestrator.store.etcd_login import Login
-from orchestrator.store.etcd_members import Member, Members, Metadata
+from orchestrator.store.etcd_members import Members
 from orchestrator.store.port import Refused, StoreError
 from orchestrator.store.stubs import etcd_pb2 as pb
 
@@ -31,59 +31,35 @@ class EtcdCluster:
         self._members = members
 
     async def members(self) -> list[ClusterMember]:
-        """Return the member list."""
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.MemberListResponse]:
-            return member.cluster.MemberList(pb.MemberListRequest(), metadata=metadata, timeout=timeout_s)
-
-        found = (await self._members.call("member list", invoke, write=False)).members
+        request = pb.MemberListRequest()
+        found = (await self._members.send("member list", lambda m: m.cluster.MemberList, request)).members
         return [ClusterMember(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in found]
 
     async def is_leader(self) -> bool:
         """Return whether the member that answers leads the cluster. Learners answer this too."""
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.StatusResponse]:
-            return member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
-
-        status = await self._members.call("status", invoke, write=False)
+        status = await self._members.send("status", lambda m: m.maintenance.Status, pb.StatusRequest())
         return status.leader == status.header.member_id
 
     async def add_learner(self, peer_url: str) -> None:
-        """Add a learner, which does not change the quorum."""
+        """Add a learner, which does not change the quorum. Retries are safe: etcd rejects a duplicate."""
         request = pb.MemberAddRequest(peerURLs=[peer_url], isLearner=True)
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
-            return member.cluster.MemberAdd(request, metadata=metadata, timeout=timeout_s)
-
-        await self._members.call(f"addition of {peer_url}", invoke, write=False)  # etcd rejects a duplicate
+        await self._members.send(f"addition of {peer_url}", lambda m: m.cluster.MemberAdd, request)
 
     async def set_peer_url(self, moved: ClusterMember, peer_url: str) -> None:
         """Change the URL at which other members reach a member."""
         request = pb.MemberUpdateRequest(ID=moved.id, peerURLs=[peer_url])
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
-            return member.cluster.MemberUpdate(request, metadata=metadata, timeout=timeout_s)
-
-        await self._members.call(f"update of {moved.name}", invoke, write=False)
+        await self._members.send(f"update of {moved.name}", lambda m: m.cluster.MemberUpdate, request)
 
     async def promote(self, learner: ClusterMember) -> None:
         """Make a learner a voting member. etcd refuses until the learner has caught up."""
         request = pb.MemberPromoteRequest(ID=learner.id)
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
-            return member.cluster.MemberPromote(request, metadata=metadata, timeout=timeout_s)
-
-        await self._members.call(f"promotion of {learner.name}", invoke, write=False)
+        await self._members.send(f"promotion of {learner.name}", lambda m: m.cluster.MemberPromote, request)
 
     async def may_read(self, key: str, *, local: bool = False) -> bool:
         """Return whether this login may read `key`. Unless `local` is set, an answer needs a quorum."""
         request = pb.RangeRequest(key=key.encode(), serializable=local, count_only=True)
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
-            return member.kv.Range(request, metadata=metadata, timeout=timeout_s)
-
         try:
-            await self._members.call(f"read of {key}", invoke, write=False)
+            await self._members.send(f"read of {key}", lambda m: m.kv.Range, request)
         except Refused as error:
             if "permission denied" not in str(error):
                 raise

@@ -89,12 +89,8 @@ class EtcdKeepalive:
         """
         failure: StoreError = Unavailable("keepalive stream lost")
         try:
-            while True:
-                response = await call.read()
-                if not isinstance(response, pb.LeaseKeepAliveResponse):
-                    break
-                waiting = self._waiting.get(response.ID)
-                if waiting:
+            while isinstance(response := await call.read(), pb.LeaseKeepAliveResponse):
+                if waiting := self._waiting.get(response.ID):
                     answer = waiting.popleft()
                     if not waiting:
                         del self._waiting[response.ID]

@@ -14,6 +14,7 @@ from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 
 Metadata = tuple[tuple[str, str], ...]
 Result = TypeVar("Result")
+_Request = TypeVar("_Request")
 
 # Pings of the transport are only a backstop; a hung member is found by deadlines and by the heartbeat of each watch.
 # etcd answers pings more often than every 5 s, and any without a call under way, with GOAWAY too_many_pings.
@@ -92,8 +93,7 @@ class Member:
 
     async def close(self) -> None:
         """Close this member's current and previous gRPC channels. Requests in flight fail."""
-        channels = [self.channel] if self._former is None else [self.channel, self._former]
-        await asyncio.gather(*(channel.close() for channel in channels))
+        await asyncio.gather(*(channel.close() for channel in (self.channel, self._former) if channel is not None))
 
     async def connected(self, limit_s: float) -> None:
         """Wait for the gRPC channel to connect. Raises `NotConnected` on the first failure or after `limit_s`.
@@ -300,6 +300,22 @@ class Members:
             await self.clock.sleep(pause_s)
             pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
         raise Unavailable(f"{what}: no etcd member answered within {round(limit_s, 2)} s, last {last}; is etcd up?")
+
+    async def send(
+        self,
+        what: str,
+        method: Callable[[Member], "grpc.aio.UnaryUnaryMultiCallable[_Request, Result]"],
+        request: _Request,
+        *,
+        write: bool = False,
+        lease_id: int = 0,
+    ) -> Result:
+        """Like `call`, for one `request` to the RPC that `method` selects from a member's stubs."""
+
+        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[Result]:
+            return method(member)(request, metadata=metadata, timeout=timeout_s)
+
+        return await self.call(what, invoke, write=write, lease_id=lease_id)
 
     async def silent(self) -> tuple[str, ...]:
         """Return the endpoints that do not connect within one attempt's timeout. All are tried concurrently."""

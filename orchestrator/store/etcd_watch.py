@@ -61,16 +61,19 @@ class EtcdWatch:
             try:
                 response = await self._open(member)
                 while True:
-                    if not response.created and not self._buffer_fragment(response):
+                    self._fragments += map(_change, response.events)
+                    if not response.created and not response.fragment:
                         pause_s = _FIRST_PAUSE_S
-                        yield self._take(response)
+                        yield self._take()
                     response = await self._next_response()
             except (NotConnected, _StreamEnded, TimeoutError, Unavailable):
                 pass
             except grpc.aio.AioRpcError as error:
                 self._check_final(error, member)
             finally:
-                self._drop()
+                call, self._call = self._call, None
+                if call is not None:
+                    call.cancel()
             self._members.rotate(member)
             await self._members.clock.sleep(pause_s)
             pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
@@ -86,9 +89,7 @@ class EtcdWatch:
         )
         async with asyncio.timeout(self._members.attempt_timeout_s):
             await _write(call, pb.WatchRequest(create_request=create))
-            response = await call.read()
-        self._check(response)
-        assert isinstance(response, pb.WatchResponse)
+            response = self._check(await call.read())
         if self._next == 0:
             self._next = response.header.revision + 1
         await self._check_store(response.header)
@@ -125,11 +126,9 @@ class EtcdWatch:
             if not read.done():
                 read.cancel()
                 await asyncio.gather(read, return_exceptions=True)
-        self._check(response)
-        assert isinstance(response, pb.WatchResponse)
-        return response
+        return self._check(response)
 
-    def _check(self, response: object) -> None:
+    def _check(self, response: object) -> pb.WatchResponse:
         if not isinstance(response, pb.WatchResponse):
             raise _StreamEnded
         if response.compact_revision:
@@ -142,17 +141,11 @@ class EtcdWatch:
             if "auth" in response.cancel_reason:
                 self._members.forget_token()
             raise _StreamEnded
+        return response
 
-    def _buffer_fragment(self, response: pb.WatchResponse) -> bool:
-        """Buffer the events of a partial etcd watch response, and return True if more fragments of it will follow."""
-        if response.fragment:
-            self._fragments += map(_change, response.events)
-        return response.fragment
-
-    def _take(self, response: pb.WatchResponse) -> tuple[Change, ...]:
-        whole = [*self._fragments, *map(_change, response.events)]
+    def _take(self) -> tuple[Change, ...]:
+        changes = tuple(change for change in self._fragments if change.mod_revision >= self._next)
         self._fragments.clear()
-        changes = tuple(change for change in whole if change.mod_revision >= self._next)
         if changes:
             self._next = changes[-1].mod_revision + 1
         return changes
@@ -164,11 +157,6 @@ class EtcdWatch:
             raise Refused(
                 f"watch of {self._key.decode()} at {member.endpoint}: {error.details()}; check the configuration"
             ) from error
-
-    def _drop(self) -> None:
-        call, self._call = self._call, None
-        if call is not None:
-            call.cancel()
 
 
 async def _write(call: Call, request: pb.WatchRequest) -> None:

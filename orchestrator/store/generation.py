@@ -6,8 +6,6 @@ store accept` gives such a store a new generation, which lists the ones that it 
 for a rebuilt server, and also records the time, because it cannot know the generations that came after its backup.
 
 A store in a newer format than this version reads is rejected in the same way, and cannot be accepted.
-
-A fencing epoch is the increasing number on each routing change, by which edge routers reject stale changes.
 """
 
 from collections.abc import Awaitable, Callable, Iterable

@@ -25,6 +25,8 @@ class HeartbeatWriter:
     recent heartbeats are kept, because a daemon may declare a peer dead only while its own writes succeed.
     """
 
+    key: str
+
     def __init__(
         self,
         store: Store,
@@ -39,7 +41,7 @@ class HeartbeatWriter:
         if interval_ms <= 0:
             raise ValueError(f"heartbeat interval {interval_ms} ms must be positive")
         self._store = store
-        self._key = key
+        self.key = key
         self._clock = clock
         self._interval_s = interval_ms / 1000
         self._session = session
@@ -55,11 +57,6 @@ class HeartbeatWriter:
         self._confirmed_s = clock.now()
         self.failure = ""
         """The error of the last failed beat."""
-
-    @property
-    def key(self) -> str:
-        """The etcd key to which the heartbeats are written."""
-        return self._key
 
     def committed_since(self, revision: int) -> int:
         """Return how many of this daemon's last 64 confirmed heartbeats were committed after `revision`."""
@@ -87,7 +84,7 @@ class HeartbeatWriter:
 
     async def _extra_beat(self, lease_id: int) -> None:
         with suppress(StoreError):  # the regular beats meet the same error, and handle it
-            await self._store.put(self._key, self._next_value(), lease_id)
+            await self._store.put(self.key, self._next_value(), lease_id)
 
     def _next_value(self) -> bytes:
         self.seq += 1
@@ -113,7 +110,7 @@ class HeartbeatWriter:
             return False
         self._sent_s = self._clock.now()
         try:
-            revision = await self._store.put(self._key, self._next_value(), lease_id)
+            revision = await self._store.put(self.key, self._next_value(), lease_id)
         except LeaseLost:
             self._session.report_lost(lease_id)
             self.failures += 1

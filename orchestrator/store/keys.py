@@ -1,8 +1,4 @@
-"""The etcd key layout: the key pattern and record type of each `Place` (a parsed key).
-
-A state machine tracks one object, such as an address pool. The leader writes each agent's desired state, and the agent
-writes reports of its actual state. An epoch is the increasing number by which edges reject stale changes.
-"""
+"""The etcd key layout: the key pattern and record type of each `Place` (a parsed key)."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -166,12 +162,10 @@ class Keys:
 
     @property
     def epoch_counter(self) -> str:
-        """The etcd key of the counter for fencing epochs, the numbers by which edges reject stale routing changes."""
         return self.at(CounterPlace())
 
     @property
     def agents_prefix(self) -> str:
-        """The etcd key prefix under which all agents and orchestrators register."""
         return self.below(AgentPlace)
 
     def agent(self, role: str, name: str) -> str:
@@ -180,15 +174,12 @@ class Keys:
 
     @property
     def heartbeats_prefix(self) -> str:
-        """Prefix of all heartbeats."""
         return self.below(HeartbeatPlace)
 
     def heartbeats(self, role: str) -> str:
-        """Prefix of the heartbeats of one role."""
         return self.below(HeartbeatPlace, role)
 
     def heartbeat(self, role: str, name: str) -> str:
-        """Key of an agent's or orchestrator's heartbeat."""
         return self.at(HeartbeatPlace(role, name))
 
     @property
@@ -202,16 +193,13 @@ class Keys:
 
     @property
     def machines_prefix(self) -> str:
-        """The etcd key prefix under which the current state of every state machine, such as a pool's, is stored."""
         return self.below(MachinePlace)
 
     def machine(self, type: str, name: str) -> str:
-        """Return the etcd key that holds the current state of one state machine, such as a pool's."""
         return self.at(MachinePlace(type, name))
 
     @property
     def histories_prefix(self) -> str:
-        """The etcd key prefix of the transition history of all state machines."""
         return self.below(HistoryPlace)
 
     def history_prefix(self, type: str, name: str) -> str:
@@ -219,16 +207,13 @@ class Keys:
         return self.below(HistoryPlace, type, name)
 
     def history(self, type: str, name: str, seq: int) -> str:
-        """Return the etcd key of entry `seq` in a state machine's transition history."""
         return self.at(HistoryPlace(type, name, seq))
 
     @property
     def desired_all_prefix(self) -> str:
-        """Prefix of all agents' desired state."""
         return self.below(DesiredPlace)
 
     def desired_prefix(self, role: str, agent: str) -> str:
-        """Prefix of one agent's desired state."""
         return self.below(DesiredPlace, role, agent)
 
     def desired(self, role: str, agent: str, type: str, name: str) -> str:
@@ -237,11 +222,9 @@ class Keys:
 
     @property
     def observed_all_prefix(self) -> str:
-        """The etcd key prefix under which all agents report their actual state."""
         return self.below(ObservedPlace)
 
     def observed_prefix(self, role: str, agent: str) -> str:
-        """Return the etcd key prefix under which one agent reports its actual state."""
         return self.below(ObservedPlace, role, agent)
 
     def observed_base(self, role: str, agent: str) -> str:
@@ -267,7 +250,6 @@ class Keys:
 
     @property
     def requests_prefix(self) -> str:
-        """Prefix of all operator requests."""
         return self.below(RequestPlace)
 
     def request(self, id: str) -> str:

@@ -22,6 +22,11 @@ class LeaseSession:
       that the lease is certainly valid.
     """
 
+    lease_id: int = 0
+    """0 before `open` and after a loss."""
+    granted_ttl_s: int = 0
+    """etcd raises a short TTL to its minimum (2 s by default)."""
+
     def __init__(
         self,
         store: Store,
@@ -43,8 +48,6 @@ class LeaseSession:
         self._renew_every_s = renew_every_ms / 1000
         self._progress = progress
         self._on_renewed = on_renewed
-        self._lease_id = 0
-        self._granted_ttl_s = 0
         self._valid_until = -math.inf
         self._renewed_progress = 0
         self.lost = asyncio.Event()
@@ -56,16 +59,6 @@ class LeaseSession:
         self.failures = 0
         """Renewals that got no answer."""
 
-    @property
-    def lease_id(self) -> int:
-        """Id of the lease, 0 before `open` and after a loss."""
-        return self._lease_id
-
-    @property
-    def granted_ttl_s(self) -> int:
-        """The lease TTL that etcd granted, in seconds. etcd raises a short TTL to its minimum (2 s by default)."""
-        return self._granted_ttl_s
-
     def deadline(self, now: float) -> float:
         """Return for how many seconds after `now` the lease is certainly valid; zero or less if it may have expired."""
         return self._valid_until - now
@@ -75,8 +68,8 @@ class LeaseSession:
         sent = self._clock.now()
         progress = self._progress()
         grant = await self._store.grant(self._ttl_s)
-        self._lease_id = grant.lease_id
-        self._granted_ttl_s = grant.ttl_s
+        self.lease_id = grant.lease_id
+        self.granted_ttl_s = grant.ttl_s
         self._renewed_progress = progress
         self.lost.clear()
         self._extend(sent, grant.ttl_s)
@@ -93,7 +86,7 @@ class LeaseSession:
 
     async def renew(self) -> bool:
         """Renew the lease if the daemon's progress counter changed since the last renewal. Returns True if renewed."""
-        lease_id = self._lease_id
+        lease_id = self.lease_id
         if lease_id == 0:
             return False
         progress = self._progress()
@@ -109,7 +102,7 @@ class LeaseSession:
         except Unavailable:
             self.failures += 1
             return False
-        if lease_id != self._lease_id:
+        if lease_id != self.lease_id:
             return False
         self._renewed_progress = progress
         self.renewals += 1
@@ -118,8 +111,8 @@ class LeaseSession:
 
     def report_lost(self, lease_id: int) -> None:
         """Mark the lease as lost after etcd reported `lease_id` as unknown. The id of an earlier lease is ignored."""
-        if lease_id != 0 and lease_id == self._lease_id:
-            self._lease_id = 0
+        if lease_id != 0 and lease_id == self.lease_id:
+            self.lease_id = 0
             self._valid_until = -math.inf
             self.lost.set()
 
@@ -128,7 +121,7 @@ class LeaseSession:
 
         If etcd is unreachable, or refuses because another user attached a key, the lease is left to expire.
         """
-        lease_id, self._lease_id = self._lease_id, 0
+        lease_id, self.lease_id = self.lease_id, 0
         self._valid_until = -math.inf
         if lease_id == 0:
             return

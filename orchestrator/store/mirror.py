@@ -3,7 +3,7 @@
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from itertools import cycle
 
 from fsm.ports import Clock
@@ -76,7 +76,6 @@ class Mirror:
         return now - self._current_at
 
     def get(self, key: str) -> KeyValue | None:
-        """Return the cached entry for a key, or None."""
         return self._items.get(key)
 
     def items(self, prefix: str = "") -> tuple[KeyValue, ...]:
@@ -91,10 +90,9 @@ class Mirror:
         """Keep the local copy in sync with etcd until cancelled. Raises `StoreChanged` or `Refused`; retries others."""
         while True:
             await self._reload()
-            try:
-                await self._until_stalled()
-            except Compacted:
-                continue
+            watch, audit = self._follow(self.revision + 1), self._audit()
+            with suppress(Compacted):
+                await until_one_ends({f"watch {self._prefix}": watch, f"audit {self._prefix}": audit})
 
     async def _read(self, prefix: str) -> Snapshot:
         """List `prefix`, retrying until etcd responds. Raises StoreChanged for a different or restored cluster."""
@@ -141,11 +139,6 @@ class Mirror:
             if start:
                 await self._clock.sleep(_BETWEEN_SLICES_S)
             yield items[start : start + _KEYS_A_SLICE]
-
-    async def _until_stalled(self) -> None:
-        """Apply etcd watch events to the local copy until a periodic full read shows that the watch has stalled."""
-        watch, audit = self._follow(self.revision + 1), self._audit()
-        await until_one_ends({f"watch {self._prefix}": watch, f"audit {self._prefix}": audit})
 
     async def _follow(self, start_revision: int) -> None:
         async with aclosing(self._store.watch(self._prefix, start_revision)) as stream:

@@ -173,26 +173,21 @@ class Store(Protocol):
 
     async def get(self, key: str) -> KeyValue | None:
         """Return the key's current value and revisions, or None if it does not exist."""
-        ...
 
     async def list(self, prefix: str) -> Snapshot:
         """Return a snapshot of all entries whose key starts with `prefix`, sorted by key."""
-        ...
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
         """Write the key; returns its new mod_revision. Raises `LeaseLost` if the lease does not exist."""
-        ...
 
     async def delete(self, key: str) -> int:
         """Delete the key (absent is fine); returns the store's revision afterwards."""
-        ...
 
     async def txn(self, guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
         """Do all operations in one revision if all guards hold, else nothing.
 
         Raises ValueError as `check_txn` does, and `LeaseLost` if an operation names a lease that does not exist.
         """
-        ...
 
     def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
         """Yield every change under `prefix` from `start_revision` on (0 means now), in order and exactly once.
@@ -201,38 +196,30 @@ class Store(Protocol):
         responded with no changes. The watch reconnects if a member fails. Raises `Compacted`, `StoreChanged` or
         `Refused`. Close the generator (``contextlib.aclosing``) when done.
         """
-        ...
 
     async def grant(self, ttl_s: int) -> Grant:
         """Create and return a lease with a TTL of at least `ttl_s` seconds."""
-        ...
 
     async def keepalive(self, lease_id: int) -> int:
         """Renew the lease; returns its time to live in seconds, counted from some moment after this call began.
 
         Raises `LeaseLost` when it is gone, `Unavailable` when nobody answered (it may have been renewed or not).
         """
-        ...
 
     async def revoke(self, lease_id: int) -> None:
         """Revoke the lease and delete its keys at once. A lease that no longer exists is not an error."""
-        ...
 
     async def time_to_live(self, lease_id: int) -> int:
         """Return the lease's remaining TTL in whole seconds. Raises `LeaseLost` if it no longer exists."""
-        ...
 
     async def status(self) -> Status:
         """Return the status of the etcd member in use. It is not linearizable, so use it only for display."""
-        ...
 
     async def silent_members(self) -> tuple[str, ...]:
         """Return the configured endpoints that accept no connection. A member without quorum still accepts them."""
-        ...
 
     async def close(self) -> None:
         """Close all connections; leases live on until they expire."""
-        ...
 
 
 def check_txn(guards: Sequence[Guard], ops: Sequence[Op]) -> None:

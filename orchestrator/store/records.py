@@ -1,6 +1,7 @@
 """JSON encoding and decoding of the dataclasses in `fsm.records`."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any, TypeVar
 
 import msgspec
@@ -19,7 +20,8 @@ def _plain(value: object) -> object:
 
 
 _encoder = msgspec.json.Encoder(enc_hook=_plain)
-_decoders: dict[type, msgspec.json.Decoder[Any]] = {}
+_decoder: Callable[[type], msgspec.json.Decoder[Any]] = cache(msgspec.json.Decoder)
+"""Cached, because building a decoder costs more than decoding a hundred records."""
 
 
 class RecordError(Exception):
@@ -50,7 +52,7 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
     Raises RecordError for invalid JSON, a field of the wrong type, or an unsupported schema version.
     """
     try:
-        value = _decoder(type_).decode(data)
+        value: T = _decoder(type_).decode(data)
     except msgspec.MsgspecError as error:
         _refuse_schema(data, key)
         raise RecordError(key, f"not a {type_.__name__}: {error}") from error
@@ -71,14 +73,6 @@ def require_supported(data: bytes, key: str) -> None:
         raise
     except RecordError:
         return
-
-
-def _decoder(type_: type[T]) -> msgspec.json.Decoder[T]:
-    """Return the cached JSON decoder for `type_`. Building one costs more than decoding a hundred records."""
-    decoder = _decoders.get(type_)
-    if decoder is None:
-        decoder = _decoders[type_] = msgspec.json.Decoder(type_)
-    return decoder
 
 
 def _refuse_schema(data: bytes, key: str) -> None:

@@ -1,6 +1,7 @@
 """Registers a daemon in etcd, keeps it registered, and detects duplicate names."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from fsm.ports import Clock
@@ -229,7 +230,5 @@ async def until_obeyed(registration: Registration, session: LeaseSession, store:
 async def _until_recognised(recollection: Recollection, store: Store, clock: Clock) -> None:
     while recollection.refusal:
         await clock.sleep(RECOGNISE_EVERY_S)
-        try:
+        with suppress(Unavailable):  # an unreachable store stays rejected
             await recollection.recognise(store)
-        except Unavailable:
-            continue  # an unreachable store stays rejected
