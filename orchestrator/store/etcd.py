@@ -1,6 +1,6 @@
 """Implements the `Store` protocol over the gRPC API of etcd 3.4 or newer."""
 
-from collections.abc import AsyncGenerator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from functools import partial
 from os.path import commonprefix
@@ -78,7 +78,6 @@ class EtcdStore:
         self._members.add(endpoint)
 
     async def get(self, key: str) -> KeyValue | None:
-        """Read a key's current value and revisions from etcd. Returns None if the key does not exist."""
         response = await self._range(f"read of {key}", pb.RangeRequest(key=key.encode()))
         return _key_value(response.kvs[0]) if response.kvs else None
 
@@ -121,40 +120,24 @@ class EtcdStore:
                     stem = stem[:-1]
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
-        """Write a key and return its new revision. Raises `LeaseLost` if the given lease does not exist."""
         request = pb.PutRequest(key=key.encode(), value=value, lease=lease)
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.PutResponse]:
-            return member.kv.Put(request, metadata=metadata, timeout=timeout_s)
-
-        response = await self._members.call(f"write of {key}", invoke, write=True, lease_id=lease)
+        response = await self._members.send(f"write of {key}", lambda m: m.kv.Put, request, write=True, lease_id=lease)
         return response.header.revision
 
     async def delete(self, key: str) -> int:
-        """Delete a key if it exists, and return etcd's revision afterwards."""
         request = pb.DeleteRangeRequest(key=key.encode())
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.DeleteRangeResponse]:
-            return member.kv.DeleteRange(request, metadata=metadata, timeout=timeout_s)
-
-        response = await self._members.call(f"deletion of {key}", invoke, write=True)
+        response = await self._members.send(f"deletion of {key}", lambda m: m.kv.DeleteRange, request, write=True)
         return response.header.revision
 
     async def txn(self, guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
-        """Apply `ops` atomically if all `guards` hold, and return the outcome. Raises as `Store.txn` does."""
         check_txn(guards, ops)
         request = pb.TxnRequest(compare=[_compare(guard) for guard in guards], success=[_request_op(op) for op in ops])
         lease_id = next((op.lease for op in ops if isinstance(op, Put) and op.lease), 0)
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.TxnResponse]:
-            return member.kv.Txn(request, metadata=metadata, timeout=timeout_s)
-
         what = f"transaction of {len(ops)} operations{_about(ops)}"
-        response = await self._members.call(what, invoke, write=True, lease_id=lease_id)
+        response = await self._members.send(what, lambda m: m.kv.Txn, request, write=True, lease_id=lease_id)
         return TxnResult(response.succeeded, response.header.revision)
 
     def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
-        """Yield batches of changes under `prefix` from `start_revision` on, with the guarantees of `Store.watch`."""
         start = prefix.encode()
         head = partial(self._head, prefix)
         return EtcdWatch(self._members, head, start, prefix_end(start), start_revision).changes()
@@ -162,44 +145,26 @@ class EtcdStore:
     async def grant(self, ttl_s: int) -> Grant:
         """Create a lease of at least `ttl_s` seconds. A lost reply causes a retry; the first lease expires unused."""
         request = pb.LeaseGrantRequest(TTL=ttl_s)
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.LeaseGrantResponse]:
-            return member.lease.LeaseGrant(request, metadata=metadata, timeout=timeout_s)
-
-        response = await self._members.call(f"grant of a lease of {ttl_s} s", invoke, write=False)
+        response = await self._members.send(f"grant of a lease of {ttl_s} s", lambda m: m.lease.LeaseGrant, request)
         return Grant(response.ID, response.TTL)
 
     async def keepalive(self, lease_id: int) -> int:
-        """Renew a lease and return its TTL in seconds. Raises `LeaseLost` if it no longer exists."""
         return await self._keepalive.renew(lease_id)
 
     async def revoke(self, lease_id: int) -> None:
         """Revoke a lease if it exists, deleting its keys. Retries are safe, so it never raises `Indeterminate`."""
-        request = pb.LeaseRevokeRequest(ID=lease_id)
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.LeaseRevokeResponse]:
-            return member.lease.LeaseRevoke(request, metadata=metadata, timeout=timeout_s)
-
-        try:
-            await self._members.call(f"end of lease {lease_id:x}", invoke, write=False, lease_id=lease_id)
-        except LeaseLost:
-            return
+        what, request = f"end of lease {lease_id:x}", pb.LeaseRevokeRequest(ID=lease_id)
+        with suppress(LeaseLost):
+            await self._members.send(what, lambda m: m.lease.LeaseRevoke, request, lease_id=lease_id)
 
     async def time_to_live(self, lease_id: int) -> int:
-        """Return a lease's remaining TTL in whole seconds. Raises `LeaseLost` if it no longer exists."""
-        request = pb.LeaseTimeToLiveRequest(ID=lease_id)
-
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.LeaseTimeToLiveResponse]:
-            return member.lease.LeaseTimeToLive(request, metadata=metadata, timeout=timeout_s)
-
-        response = await self._members.call(f"age of lease {lease_id:x}", invoke, write=False, lease_id=lease_id)
+        what, request = f"age of lease {lease_id:x}", pb.LeaseTimeToLiveRequest(ID=lease_id)
+        response = await self._members.send(what, lambda m: m.lease.LeaseTimeToLive, request, lease_id=lease_id)
         if response.TTL < 0:
             raise LeaseLost(lease_id)
         return response.TTL
 
     async def status(self) -> Status:
-        """Return the version, cluster leader, revision and database size reported by the etcd member in use."""
-
         async def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Status:
             answer = await member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
             head = answer.header
@@ -216,21 +181,16 @@ class EtcdStore:
         return await self._members.call("status", invoke, write=False)
 
     async def silent_members(self) -> tuple[str, ...]:
-        """Return the configured etcd endpoints that do not accept a connection."""
         return await self._members.silent()
 
     async def close(self) -> None:
-        """Close all connections to etcd. Leases stay valid until they expire."""
         await self._keepalive.close()
         await self._members.close()
 
     aclose = close  # for contextlib.aclosing
 
     async def _range(self, what: str, request: pb.RangeRequest) -> pb.RangeResponse:
-        def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[pb.RangeResponse]:
-            return member.kv.Range(request, metadata=metadata, timeout=timeout_s)
-
-        return await self._members.call(what, invoke, write=False)
+        return await self._members.send(what, lambda m: m.kv.Range, request)
 
     async def _head(self, prefix: str) -> Head:
         """Return etcd's cluster id and current revision, by querying `prefix`, which this client may read."""

@@ -70,41 +70,20 @@ class EtcdAuth:
 
     async def read(self) -> Found:
         """Read bgplb's users and roles from etcd, along with the root user and role."""
+        send = self._members.send
         users: dict[str, frozenset[str]] = {}
         roles: dict[str, dict[Range, Access]] = {}
-        for name in await self._names("users"):
-            users[name] = await self._roles_of(name)
-        for name in await self._names("roles"):
+        for name in _ours((await send("list of users", lambda m: m.auth.UserList, pb.AuthUserListRequest())).users):
+            user = await send(f"read of user {name}", lambda m: m.auth.UserGet, pb.AuthUserGetRequest(name=name))
+            users[name] = frozenset(user.roles)
+        for name in _ours((await send("list of roles", lambda m: m.auth.RoleList, pb.AuthRoleListRequest())).roles):
             roles[name] = await self._permissions_of(name) if name != ROOT else {}
         return Found(users, roles, self.enabled)
 
-    async def _roles_of(self, user: str) -> frozenset[str]:
-        async def invoke(member: Member, metadata: Metadata, timeout_s: float) -> frozenset[str]:
-            request = pb.AuthUserGetRequest(name=user)
-            return frozenset((await member.auth.UserGet(request, metadata=metadata, timeout=timeout_s)).roles)
-
-        return await self._members.call(f"read of user {user}", invoke, write=False)
-
     async def _permissions_of(self, role: str) -> dict[Range, Access]:
-        async def invoke(member: Member, metadata: Metadata, timeout_s: float) -> dict[Range, Access]:
-            answer = await member.auth.RoleGet(pb.AuthRoleGetRequest(role=role), metadata=metadata, timeout=timeout_s)
-            return {_range(perm): _ACCESS[perm.permType] for perm in answer.perm}
-
-        return await self._members.call(f"read of role {role}", invoke, write=False)
-
-    async def _names(self, what: str) -> list[str]:
-        """Return the names of etcd's users or roles (`what` is "users" or "roles"), limited to root and bgplb's own."""
-
-        async def users(member: Member, metadata: Metadata, timeout_s: float) -> Sequence[str]:
-            answer = await member.auth.UserList(pb.AuthUserListRequest(), metadata=metadata, timeout=timeout_s)
-            return list(answer.users)
-
-        async def roles(member: Member, metadata: Metadata, timeout_s: float) -> Sequence[str]:
-            answer = await member.auth.RoleList(pb.AuthRoleListRequest(), metadata=metadata, timeout=timeout_s)
-            return list(answer.roles)
-
-        found = await self._members.call(f"list of {what}", users if what == "users" else roles, write=False)
-        return [name for name in found if name == ROOT or name.startswith(OWN)]
+        request = pb.AuthRoleGetRequest(role=role)
+        answer = await self._members.send(f"read of role {role}", lambda m: m.auth.RoleGet, request)
+        return {_range(perm): _ACCESS[perm.permType] for perm in answer.perm}
 
     async def accepts(self, user: str, password: str) -> bool:
         """Whether the password is correct. False while access control is off, because it cannot be checked."""
@@ -194,6 +173,10 @@ async def _is_enabled(members: Members) -> bool:
         return True
 
     return await members.call("access control check", invoke, write=False)
+
+
+def _ours(names: Sequence[str]) -> list[str]:
+    return [name for name in names if name == ROOT or name.startswith(OWN)]
 
 
 def _range(perm: pb.Permission) -> Range:
