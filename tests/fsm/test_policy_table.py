@@ -98,6 +98,11 @@ def test_an_event_has_these_outcomes_and_is_ignored_in_all_other_states(event, a
     assert {state: found for state in ALL if (found := fire(state, event, **arguments))} == outcomes
 
 
+def test_new_policies_are_spread_over_the_network_gateways():
+    policies = (replace(WEB, name=f"team.policy-{number}") for number in range(20))
+    assert {fire("Pending", "GatewayAvailable", each)[1].gateway for each in policies} == set(GATEWAYS)
+
+
 def test_the_cases_cover_the_table():
     assert (POLICY.name, POLICY.initial, set(POLICY.states)) == ("egress-policy", "Pending", ALL)
     assert set(POLICY.events) == {event for event, _, _ in CASES}

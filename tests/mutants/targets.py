@@ -31,6 +31,13 @@ GROUPS = {
         ("tests/leader/test_port_claims.py", "tests/agents/test_port_mappings.py"),
     ),
     "deletion": Group({"orchestrator/leader/intent.py": ()}, ("tests/leader/test_intent_writes.py",)),
+    "expose": Group(
+        {
+            "orchestrator/site/expose/removal.py": ("_delete", "await_removal", "_doubts", "_without_manifest"),
+            "orchestrator/site/expose/selection.py": ("open_ports", "Request", "by_name"),
+        },
+        ("tests/cli/test_expose_guards.py",),
+    ),
     "policy": Group(
         {"fsm/policy/table.py": (), "fsm/policy/failover.py": (), "fsm/policy/core.py": (), "fsm/policy/view.py": ()},
         ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py"),

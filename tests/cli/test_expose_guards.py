@@ -1,0 +1,190 @@
+"""What `bgplb expose remove` may delete, and when it is done. test_expose_remove.py runs the whole command."""
+
+import asyncio
+from dataclasses import asdict, replace
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from fsm.records import PoolSpec
+from fsm.records.forwarding import Forward, PortMapping
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.intent.exposures import Ports
+from orchestrator.intent.loader import Intent
+from orchestrator.intent.skipped import Skipped
+from orchestrator.site.expose import removal
+from orchestrator.site.expose.selection import Request, by_name
+
+OWN, EXTRA, FOLDER = "203.0.113.1", "203.0.113.11", Path("manifests")
+HTTPS = Ports("tcp", 443, 443)
+
+
+def exposure(name="shop", address="", protocol="tcp", first=443, last=443, to="10.79.0.1"):
+    mapping, forward = PortMapping(address, protocol, first, last, to), Forward(to, protocol, first, last, "", first)
+    prefix = f"{to}/{128 if ':' in to else 32}"
+    return PoolSpec(name, "", (prefix,), "group", port_mappings=(mapping,), forwards=(forward,))
+
+
+def request(ports=HTTPS, address="", versions=(4, 6)):
+    return Request([ports], "group", address, versions, {OWN})
+
+
+SHOP, UDP, IPV6 = exposure(), exposure("game", protocol="udp"), exposure("six", to="fd00::1")
+ON_OWN, ON_EXTRA = exposure("own", OWN), exposure("extra", EXTRA)
+ROUTED = PoolSpec("routed", "", ("192.0.2.0/26",), "group")
+DIRECT = replace(ROUTED, forwards=(Forward("192.0.2.5", "tcp", 443, 443, "", 443),))
+BARE = replace(HTTPS, implied=True)
+
+
+@pytest.mark.parametrize(
+    ("asked", "pools", "selected"),
+    [
+        (request(), [SHOP, UDP, ON_EXTRA, exposure("ssh", first=22, last=22)], [SHOP]),
+        (request(BARE), [SHOP, IPV6], [SHOP, IPV6]),
+        (request(versions=[6]), [SHOP, IPV6], [IPV6]),
+        (request(), [replace(SHOP, gateway_ref="other"), ROUTED], []),
+        (request(address=EXTRA), [SHOP, ON_OWN, ON_EXTRA], [ON_EXTRA]),
+        (request(address=EXTRA), [ON_OWN, ROUTED], []),
+        (request(address="192.0.2.5"), [DIRECT], [DIRECT]),
+    ],
+)
+def test_only_pools_that_expose_exactly_these_ports_are_selected(asked, pools, selected):
+    assert asked.select(pools) == selected
+
+
+@pytest.mark.parametrize(
+    ("asked", "pools", "code", "text"),
+    [
+        (request(BARE), [UDP], ExitCode.NOT_FOUND, "as in 443/udp;"),
+        (request(BARE), [SHOP, UDP], ExitCode.BAD_INPUT, "as in 443/tcp, 443/udp or 443/tcp+udp;"),
+        (request(), [SHOP, ON_OWN], ExitCode.REFUSED, "443/tcp is exposed more than once"),
+        (request(address=OWN), [SHOP, ON_OWN], ExitCode.REFUSED, "more than once"),
+        (request(), [SHOP, exposure("wide", first=400, last=500)], ExitCode.REFUSED, "400-500/tcp (wide)"),
+        (request(), [exposure(first=400, last=500, to="fd00::1")], ExitCode.NOT_FOUND, "400-500/tcp over IPv6 (shop)"),
+        (request(), [exposure(address="2001:db8::1", to="fd00::1")], ExitCode.NOT_FOUND, "]:443/tcp (shop)"),
+        (request(address=EXTRA), [SHOP], ExitCode.NOT_FOUND, f"no exposure is exactly {EXTRA}:443/tcp"),
+        (request(address="192.0.2.5"), [ROUTED], ExitCode.REFUSED, "an address of the pool routed"),
+        (request(address="10.79.0.1"), [replace(ON_OWN, name="mapped")], ExitCode.REFUSED, "of the pool mapped"),
+    ],
+)
+def test_a_request_is_refused_if_a_port_that_it_may_mean_would_stay_open(asked, pools, code, text):
+    with pytest.raises(BgplbError) as raised:
+        asked.select(pools)
+    assert raised.value.code == code and text in str(raised.value)
+
+
+def test_an_unknown_name_is_an_error_unless_it_stands_for_a_port_that_is_closed():
+    assert by_name("shop", [UDP, SHOP]) == [SHOP]
+    assert by_name("expose-tcp-443", [UDP, exposure(first=22, last=22)]) == by_name("typo", [ROUTED]) == []
+    for name in ("typo", "expose-tcp-443"):
+        with pytest.raises(BgplbError, match="443/tcp") as raised:
+            by_name(name, [SHOP])
+        assert raised.value.code == ExitCode.NOT_FOUND
+
+
+def folder(*pools, **fields):
+    return Mock(path=FOLDER, intent=Intent(pools, **fields))
+
+
+SAVED = (Skipped("saved.txt", "not YAML", frozenset({("EIPPool", "shop")})),)
+
+
+def test_a_pool_without_a_manifest_is_removed_only_if_it_is_a_single_exposure_in_no_skipped_file():
+    manifests = folder(DIRECT)
+    removal._delete(Mock(), manifests, [DIRECT, SHOP])
+    manifests.delete_all.assert_called_once_with([DIRECT])
+    for manifests, pool, text in ((folder(UDP), DIRECT, "not just this"), (folder(UDP, skipped=SAVED), SHOP, "saved")):
+        with pytest.raises(BgplbError, match=text) as raised:
+            removal._delete(Mock(), manifests, [UDP, pool])
+        assert (raised.value.code, manifests.delete_all.called) == (ExitCode.REFUSED, False)
+
+
+def status(*pools, condition="Other", age_ms=0, agent=None, **fields):
+    def described(pool):
+        rules = {name: [asdict(each) for each in getattr(pool, name)] for name in ("port_mappings", "forwards")}
+        return {
+            "name": pool.name,
+            "group": "group",
+            "prefixes": pool.addresses,
+            "conditions": [{"type": condition}],
+            **rules,
+        }
+
+    edge = {"role": "edge", "name": "edge-1", "agent": "fresh", **(agent or {})}
+    base = {"store": {"age_ms": age_ms}, "agents": [edge], "verdict": {"reasons": ["no leader"]}}
+    return {"pools": list(map(described, pools)), **base, **fields}
+
+
+@pytest.fixture
+def site(monkeypatch):
+    """A store with the keys `stored` and a folder with `intent`. `asked` collects the requests to the leader."""
+    site = SimpleNamespace(stored=["EIPPool/shop", "Identity/node.gw-a"], intent=Intent(), asked=[])
+
+    def listing(prefix):
+        assert prefix == "/bgplb/spec/"
+        return SimpleNamespace(items=[SimpleNamespace(key=prefix + each) for each in site.stored])
+
+    def with_store(env, config, action):
+        assert (env, config) == ("env", "config")
+        cli = SimpleNamespace(etcd=SimpleNamespace(prefix="/bgplb/"))
+        return asyncio.run(action(Mock(list=AsyncMock(side_effect=listing)), cli))
+
+    monkeypatch.setattr(removal, "with_store", with_store)
+    monkeypatch.setattr(removal, "read_now", lambda path: {FOLDER: site.intent}[path])
+    monkeypatch.setattr(removal, "ask_leader", lambda *arguments: site.asked.append(arguments[:4]))
+    return site
+
+
+def doubts(*statuses, asked=None):
+    """Return why the removal of `shop` timed out, or None if it was confirmed."""
+    try:
+        removal.await_removal(
+            "env", "config", removal.Removal(FOLDER, [], [], {"shop"}, asked, ["edge-1"]), statuses, 2
+        )
+    except BgplbError as error:
+        assert error.code == ExitCode.TIMED_OUT
+        return str(error).splitlines()[1:]
+    return None
+
+
+UNCONFIRMED = ["the edge edge-1 has not confirmed it", "no leader"]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "expected"),
+    [
+        ([status(SHOP), status(UDP, ON_EXTRA, unreadable_pools=["other"])], None),
+        ([status(age_ms=5000)], None),
+        ([], []),
+        ([status(exposure(first=22, last=22))], ["the pool shop remains", "no leader"]),
+        ([status(ON_OWN)], [f"{OWN}:443/tcp (own) is still forwarded", "no leader"]),
+        ([status(age_ms=5001)], ["etcd cannot be read", "no leader"]),
+        ([status(age_ms=-1)], ["etcd cannot be read", "no leader"]),
+        ([status(machine={})], ["etcd cannot be read", "no leader"]),
+        ([status(unreadable_pools=["shop"])], ["the record of shop cannot be read", "no leader"]),
+        ([status(agent={"agent": "stale"})], UNCONFIRMED),
+        ([status(agent={"refuses": "emptied"})], UNCONFIRMED),
+        ([status(agent={"role": "node"})], UNCONFIRMED),
+    ],
+)
+def test_a_removal_is_confirmed_only_by_a_current_status_without_the_pool_and_its_ports(site, statuses, expected):
+    assert (doubts(*statuses, asked=request()), site.asked) == (expected, [])
+
+
+@pytest.mark.parametrize(
+    ("stored", "intent", "pruned", "lacking"),
+    [
+        ([], Intent(), True, False),
+        (["EIPPool/web"], Intent(origins={("EIPPool", "web"): "web.yaml"}), True, False),
+        (["EIPPool/web"], Intent(), False, True),
+        (["EdgeGateway/group"], Intent(), False, True),
+        ([], Intent(skipped=SAVED), False, False),
+    ],
+)
+def test_the_leader_is_asked_to_prune_only_if_nothing_else_would_be_deleted(site, stored, intent, pruned, lacking):
+    site.stored, site.intent = [*site.stored, *stored], intent
+    reasons = doubts(status(SHOP, condition="IntentMissing"))
+    assert site.asked == [("env", "config", "prune", "intent")] * pruned
+    assert ("the folder also lacks" in reasons[0]) == lacking
