@@ -110,6 +110,8 @@ class PathFault:
     """The command or setting that removes the cause."""
     mapping: str = ""
     """The `label` of the port mapping that the edge declines, if that is the fault."""
+    subject: str = ""
+    """What is affected. With `kind`, it identifies a fault across firewall reloads, which change `detail`."""
 
     def __post_init__(self) -> None:
         label, declined, _ = self.detail.partition(" is not forwarded: ")

@@ -280,6 +280,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "certain": anything,
         "fix": text,
         "mapping": text,
+        "subject": text,
     },
     GatewayWitness: {
         "session": one_of(Session),

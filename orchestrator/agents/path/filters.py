@@ -24,7 +24,7 @@ def cause(drop: Drop) -> str:
 def dropped(layout: Layout, what: str, drop: Drop, prefixes: Iterable[str], *, certain: bool) -> PathFault:
     """Build the fault for forwarded packets that the firewall drops. `what` names the packets in its message."""
     fix = allow_forwarding(drop, layout.interface_prefix)
-    return layout.fault("dropped", f"{what} are dropped by {cause(drop)}", prefixes, fix, certain=certain)
+    return layout.fault("dropped", f"{what} are dropped by {cause(drop)}", prefixes, fix, certain=certain, subject=what)
 
 
 def closed_ports(firewall: Firewall, ports: Iterable[Port], interface_prefix: str = "bgplb-") -> Iterator[PathFault]:
@@ -37,7 +37,7 @@ def closed_ports(firewall: Firewall, ports: Iterable[Port], interface_prefix: st
             device = f"{interface_prefix}*" if port.device.startswith(interface_prefix) else port.device
             detail = f"{port.protocol.upper()} port {port.number} ({port.purpose}) is closed by {cause(drop)}"
             fix = allow_input(drop, port.protocol, port.number, device)
-            yield PathFault("closed", detail, certain=False, fix=fix)
+            yield PathFault("closed", detail, certain=False, fix=fix, subject=f"{port.protocol}/{port.number}")
 
 
 def on_edge(firewall: Firewall, layout: Layout, clients: Packets, *, certain: bool) -> Iterator[PathFault]:

@@ -177,11 +177,8 @@ async def _computed(faults: Iterator[PathFault]) -> tuple[PathFault, ...]:
 
 
 def _identity(fault: PathFault) -> tuple[str, str]:
-    """Return a key that identifies the same fault in successive inspections.
-
-    It omits rule handles and interfaces, which change when the firewall is reloaded.
-    """
-    return fault.kind, fault.detail.partition("(")[0]
+    """Return a key that identifies the same fault in successive inspections."""
+    return fault.kind, fault.subject or fault.detail
 
 
 def _outside(layout: Layout, links: Mapping[int, Link]) -> Iterator[str]:

@@ -64,7 +64,9 @@ class Layout:
         """An index for finding the pool prefixes that overlap a given prefix."""
         return PrefixIndex({prefix: {prefix} for prefix in self.prefixes})
 
-    def fault(self, kind: str, detail: str, prefixes: Iterable[str], fix: str, *, certain: bool) -> PathFault:
+    def fault(
+        self, kind: str, detail: str, prefixes: Iterable[str], fix: str, *, certain: bool, subject: str = ""
+    ) -> PathFault:
         """Build a `PathFault` for `prefixes`, with its text and prefix list cut to a report's size limits.
 
         If all pool prefixes of an address family are affected, they are replaced by 0.0.0.0/0 or ::/0.
@@ -74,7 +76,8 @@ class Layout:
             if affected.issuperset(family):
                 affected = affected.difference(family) | {EVERYTHING[version]}
         named = tuple(sorted(affected, key=span)[:MAX_PREFIXES])
-        return PathFault(kind, detail[:MAX_TEXT], named, certain, fix if len(fix) <= MAX_TEXT else "")
+        fix = fix if len(fix) <= MAX_TEXT else ""
+        return PathFault(kind, detail[:MAX_TEXT], named, certain, fix, subject=subject[:MAX_TEXT])
 
 
 def of_edge(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:

@@ -49,9 +49,10 @@ class Routes:
         rules = [str(rule.priority) for rule in self.rules() if rule.table == hop.table]
         return f"leave by {self.device(hop)} (table {hop.table}, ip rule {few(rules)})"
 
-    def fault(self, kind: str, detail: str, fix: str, *, certain: bool) -> PathFault:
+    def fault(self, kind: str, detail: str, fix: str, *, certain: bool, subject: str = "") -> PathFault:
         """Build a `PathFault` that affects all pool prefixes of this IP version."""
-        return self.layout.fault(kind, f"IPv{self.version} {detail}", [EVERYTHING[self.version]], fix, certain=certain)
+        detail, subject = f"IPv{self.version} {detail}", f"IPv{self.version} {subject or detail}"
+        return self.layout.fault(kind, detail, [EVERYTHING[self.version]], fix, certain=certain, subject=subject)
 
 
 def on_gateway(routes: Routes) -> Iterator[PathFault]:
@@ -78,7 +79,7 @@ def on_gateway(routes: Routes) -> Iterator[PathFault]:
         if before:  # a goto reads no table of ours, and is harmless once bgplb is gone
             fix = f"{routes.ip} rule add priority {before[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"
         detail = f"replies to clients {routes.describe(wrong[0])} instead of entering {tunnel}"
-        yield routes.fault("misrouted", detail, fix, certain=len(wrong) == len(hops) and bool(before))
+        yield routes.fault("misrouted", detail, fix, certain=len(wrong) == len(hops) and bool(before), subject=tunnel)
 
 
 class EdgeRoutes:
@@ -151,7 +152,7 @@ class EdgeRoutes:
             fix = f"remove the conflicting route or rule: {routes.ip} route show table all match {_sample(prefix)}"
             if before:
                 fix = f"{routes.ip} rule add priority {before[0] - 1} to {prefix} lookup main"
-            yield layout.fault("misrouted", detail, self._wrong, fix, certain=bool(before))
+            yield layout.fault("misrouted", detail, self._wrong, fix, certain=bool(before), subject=prefix)
 
     def _on_link(self, routes: Routes, hop: Hop, subnet: str, own: Mapping[str, str]) -> Iterator[PathFault]:
         """Yield a fault for pool prefixes in the uplink's subnet for which this host does no proxy ARP or NDP."""
@@ -201,7 +202,7 @@ def _detour(routes: Routes, hop: Hop, prefix: str) -> PathFault | None:
         return None
     fix = f"{routes.ip} rule add priority {rules[0].priority - 1} from {prefix} lookup main  # for each prefix"
     detail = f"replies to clients {routes.describe(hop)}, where no requests arrive"
-    return routes.fault("misrouted", detail, fix, certain=False)
+    return routes.fault("misrouted", detail, fix, certain=False, subject="replies")
 
 
 def _is_point_to_point(routes: Routes, hop: Hop) -> bool:
