@@ -47,9 +47,10 @@ def translating(function: Any, keywords: Mapping[str, str]) -> Any:
         return type(function)(translating(function.__func__, keywords))
 
     def translate(given: dict[str, Any]) -> dict[str, Any]:
-        for name in keywords.keys() & given.keys():
-            note_use(f"{function.__qualname__}({name})")
-            given[keywords[name]] = given.pop(name)  # `dataclasses.replace` passes both names; the released one wins
+        for name in keywords:
+            if name in given:
+                note_use(f"{function.__qualname__}({name})")
+                given[keywords[name]] = given.pop(name)  # `dataclasses.replace` passes both names; this one wins
         return given
 
     def call(*arguments: Any, **given: Any) -> Any:

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
@@ -39,24 +40,29 @@ class _MovedLoader(SourceFileLoader):
 class _AliasingLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        members.install(module, NAMES.get(self.name, {}))
-        module.__class__ = _Module
+        names = NAMES.get(self.name, {})
+        members.install(module, names)
+        if _successors(module) or any(map(str.isidentifier, names)):  # a plain module's attributes are faster
+            vars(module)["__getattr__"] = partial(_get, module)
+            module.__class__ = _Module
+
+
+def _get(module: ModuleType, name: str) -> object:
+    """Return the value of a released name. `__all__` includes those names, for `import *`."""
+    if name == "__all__":
+        return sorted(_public_names(module))
+    found = _resolve(module, name)
+    if found is None:
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+    members.note_use(f"{module.__name__}.{name}")
+    home, current = found
+    value = getattr(home, current)
+    keywords = members.keywords_of(NAMES.get(home.__name__, {}), current)
+    return members.translating(value, keywords) if keywords else value
 
 
 class _Module(ModuleType):
-    """A module whose released names can be read, imported with `*`, and patched."""
-
-    def __getattr__(self, name: str) -> object:
-        if name == "__all__":
-            return sorted(_public_names(self))
-        found = _resolve(self, name)
-        if found is None:
-            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-        members.note_use(f"{self.__name__}.{name}")
-        home, current = found
-        value = getattr(home, current)
-        keywords = members.keywords_of(NAMES.get(home.__name__, {}), current)
-        return members.translating(value, keywords) if keywords else value
+    """A module whose released names can be patched. A `__getattr__` in this class would slow down every lookup."""
 
     def __setattr__(self, name: str, value: object) -> None:
         found = None if name in vars(self) or isinstance(value, ModuleType) else _resolve(self, name)

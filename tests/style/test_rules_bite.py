@@ -1,5 +1,6 @@
 """Each rule finds the offence it is there for: a planted one must not pass."""
 
+import pkgutil
 import shutil
 import subprocess
 import sys
@@ -150,7 +151,8 @@ def complaints(tmp_path_factory: pytest.TempPathFactory) -> str:
     Nothing else imports anything there, so none can be found by way of another.
     """
     folder = tmp_path_factory.mktemp("packages")
-    parts = ("config", "store", "leader", "agents", "agents.edge", "agents.node", "wiring", "cli")
+    parts = [found.name for found in pkgutil.iter_modules([REPOSITORY / "orchestrator"])]
+    parts += ["agents.edge", "agents.node"]
     for name in ("fsm", "birdctl", "dataplane", "orchestrator", "bgplb_lab", *(f"orchestrator.{p}" for p in parts)):
         package = folder / name.replace(".", "/")
         package.mkdir(parents=True)

@@ -22,7 +22,7 @@ NAMES = {
     **{f"orchestrator.{module}": {"Json": "orchestrator._compat.status:Json"} for module in _HAD_JSON},
     "orchestrator.cli.expose.progress": {"await_outcome": "orchestrator._compat.status:await_outcome"},
     "orchestrator.cli.fsm": {"read_dump": "orchestrator._compat.status:read_dump"},
-    "orchestrator.cli.history": {"NEWEST": "WHOLE_HISTORY"},
+    "orchestrator.cli.history": {"NEWEST": "orchestrator.client.history:WHOLE_HISTORY"},
     "orchestrator.cli.doctor": {"HISTORY": "orchestrator.client.history:WHOLE_HISTORY"},
     "orchestrator.cli.status": {"POLL_S": "orchestrator.client.status:POLL_S"},
     "orchestrator.status.history": {"Entry": "orchestrator._compat.status:Entry"},
