@@ -7,7 +7,8 @@ import json
 import time
 from collections.abc import Mapping
 
-from orchestrator.cli.environment import CliError, Environment
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError
 from orchestrator.client.status import status_now
 
 EVERY_S = 0.5
@@ -19,7 +20,7 @@ def main() -> None:
     while True:
         try:
             verdict: Mapping[str, object] = status_now(environment, None, None, None)["verdict"]
-        except CliError as error:
+        except BgplbError as error:
             verdict = {"word": "UNKNOWN", "text": str(error), "reasons": []}
         print(json.dumps({"t_ns": time.monotonic_ns(), **verdict}), flush=True)
         time.sleep(EVERY_S)

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from orchestrator.cli.environment import CliError, Exit, command_group
+from orchestrator.cli.environment import command_group
+from orchestrator.client.errors import BgplbError, ExitCode
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -60,7 +61,7 @@ def check(
     try:
         load(file, model_of(role))
     except ConfigError as error:
-        raise CliError(Exit.BAD_INPUT, str(error)) from error
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
     print(f"{file}: good")
 
 

@@ -8,7 +8,9 @@ import typer
 
 from orchestrator.cli import pod
 from orchestrator.cli.enrolment import enrol
-from orchestrator.cli.environment import CliError, Environment, Exit, environment
+from orchestrator.cli.environment import environment
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 
 if TYPE_CHECKING:
     from orchestrator.config.sections import Root
@@ -140,19 +142,19 @@ def _run(daemon: Callable[..., int], config: "Root", *arguments: object) -> NoRe
     log.configure(config.log.level, config.log.format, role=daemon.__name__.partition("_")[2], name=config.name)
     try:
         code = daemon(config, *arguments)
-    except CliError:
+    except BgplbError:
         raise
     except Exception:  # noqa: BLE001 - logged with its traceback; the service manager restarts the daemon
         log.failed()
-        code = Exit.CHECK_FAILED
+        code = ExitCode.CHECK_FAILED
     raise typer.Exit(code)
 
 
 def _load(env: Environment, path: Path | None, role: str) -> "Root":
-    """Load a daemon's configuration. Raises CliError, also for an agent without root."""
+    """Load a daemon's configuration. Raises BgplbError, also for an agent without root."""
     if role != "orchestrator" and not env.is_root():
         text = f"{role} needs root: it creates interfaces, routes and rules; use sudo or its systemd unit"
-        raise CliError(Exit.PREREQUISITE, text)
+        raise BgplbError(ExitCode.PREREQUISITE, text)
     from orchestrator.config.files import load
     from orchestrator.config.problems import ConfigError
     from orchestrator.config.roles import DAEMON_MODELS
@@ -162,4 +164,4 @@ def _load(env: Environment, path: Path | None, role: str) -> "Root":
         return load(where, DAEMON_MODELS[role])
     except ConfigError as error:
         hint = "" if where.exists() else f"\n'bgplb config example {role}' prints a template"
-        raise CliError(Exit.BAD_INPUT, f"{error}{hint}") from error
+        raise BgplbError(ExitCode.BAD_INPUT, f"{error}{hint}") from error

@@ -10,8 +10,10 @@ from typing import Annotated, Any
 import typer
 
 from dataplane.host import atomic_file
-from orchestrator.cli.environment import CliError, Environment, Exit, environment
+from orchestrator.cli.environment import environment
 from orchestrator.cli.output import Format, OutputOption, mark, structured
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.history import WHOLE_HISTORY, history_now
 from orchestrator.client.status import status_now
 from orchestrator.config.node_agent import NodeAgentConfig
@@ -64,9 +66,9 @@ def doctor(
     """
     env = environment(ctx)
     if kubeconfig is not None and not kubeconfig.is_file():
-        raise CliError(Exit.BAD_INPUT, f"--kubeconfig {kubeconfig}: no such file")
+        raise BgplbError(ExitCode.BAD_INPUT, f"--kubeconfig {kubeconfig}: no such file")
     if bundle is not None and not bundle.parent.is_dir():
-        raise CliError(Exit.BAD_INPUT, f"--bundle {bundle}: there is no folder {bundle.parent}")
+        raise BgplbError(ExitCode.BAD_INPUT, f"--bundle {bundle}: there is no folder {bundle.parent}")
     found = look(env, kubeconfig, everywhere=everywhere, aloud=output in (Format.TABLE, Format.WIDE))
     failed = sum(finding.word == "FAIL" for finding in found)
     report = {"schema": 1, "failed": failed, "findings": [asdict(finding) for finding in found]}
@@ -75,7 +77,7 @@ def doctor(
     if not structured(report, output):
         print(f"\n{failed} of {len(found)} checks failed." if failed else f"\nNone of {len(found)} checks failed.")
     if failed:
-        raise typer.Exit(Exit.CHECK_FAILED)
+        raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
 def look(env: Environment, kubeconfig: Path | None, *, everywhere: bool, aloud: bool) -> list[Finding]:
@@ -106,7 +108,7 @@ def _check_all_hosts(env: Environment) -> Iterable[Finding]:
 
     try:
         status = status_now(env, None, None, None)
-    except CliError as error:
+    except BgplbError as error:
         return [skipped("all", str(error), "run this on a host with cli.yaml when etcd is reachable")]
     if "machine" in status:
         text = f"{status['instead']}, which covers this host only"
@@ -129,7 +131,7 @@ def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
     for name, view in views.items():
         try:
             packed[name] = bundle.as_json(view())
-        except CliError as error:
+        except BgplbError as error:
             packed[name] = bundle.as_json({"error": str(error)})
 
     async def collect() -> None:
@@ -140,7 +142,7 @@ def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
     try:
         atomic_file.write(path, bundle.archive(name, packed, env.wall_ms() // 1000), durable=False)
     except OSError as error:
-        raise CliError(Exit.BAD_INPUT, f"--bundle {path}: {error.strerror}") from error
+        raise BgplbError(ExitCode.BAD_INPUT, f"--bundle {path}: {error.strerror}") from error
     print(f"{path} has {len(packed)} files; check it before you send it", file=sys.stderr)
 
 

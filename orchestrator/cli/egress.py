@@ -5,17 +5,11 @@ from typing import Annotated, Any
 
 import typer
 
-from orchestrator.cli.environment import (
-    CliError,
-    ConfigOption,
-    Environment,
-    Exit,
-    command_group,
-    environment,
-    with_store,
-)
+from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.output import Format, structured, table
 from orchestrator.cli.pool import ReasonOption
+from orchestrator.client.environment import Environment, with_store
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import ask_leader
 from orchestrator.client.sources import read_keys
 from orchestrator.config.cli import CliConfig
@@ -102,10 +96,12 @@ def _show_impact(env: Environment, config: Path | None, policy: str, to: str) ->
     found = _read(env, config)
     ours = next((each for each in found["policies"] if each["policy"] == policy), None)
     if ours is None:
-        raise CliError(Exit.NOT_FOUND, f"there is no policy {policy}; 'bgplb egress status' lists all")
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy {policy}; 'bgplb egress status' lists all")
     gateways = [each["way_out"] for each in found["ways_out"]]
     if to not in gateways:
-        raise CliError(Exit.NOT_FOUND, f"there is no NetworkGateway {to}; there is {', '.join(gateways) or 'none'}")
+        raise BgplbError(
+            ExitCode.NOT_FOUND, f"there is no NetworkGateway {to}; there is {', '.join(gateways) or 'none'}"
+        )
     nodes = ours["nodes"] if ours["way_out"] != to else []
     print(f"breaks the connections of tenants on {len(nodes)} nodes{': ' if nodes else ''}{', '.join(nodes)}")
 

@@ -6,7 +6,9 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from orchestrator.cli.environment import ETC, CliError, ConfigOption, Exit, cli_config, environment
+from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.client.environment import ETC, cli_config
+from orchestrator.client.errors import BgplbError, ExitCode
 
 KubeconfigOption = Annotated[
     Path | None,
@@ -62,7 +64,7 @@ def enroller(
     """
     section = cli_config(environment(ctx), config)
     if section.etcd.ca is None:
-        raise CliError(Exit.BAD_INPUT, "etcd.ca: required: the CA certificate that signs node certificates")
+        raise BgplbError(ExitCode.BAD_INPUT, "etcd.ca: required: the CA certificate that signs node certificates")
     from orchestrator.wiring import enrolment
 
     run_until_signal("enroller", namespace, enrolment.enroller(section, authority, namespace, kubeconfig, group))

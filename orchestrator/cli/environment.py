@@ -1,29 +1,11 @@
-"""What all CLI commands share: their `Environment`, their common options, and their error."""
+"""What all CLI commands share: their `Environment` and their common options."""
 
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from orchestrator.client.environment import DEFAULT_FILES, ETC, Environment, cli_config, silence_grpc, with_store
-from orchestrator.client.errors import BgplbError, ExitCode
-
-__all__ = [
-    "DEFAULT_FILES",
-    "ETC",
-    "CliError",
-    "ConfigOption",
-    "Environment",
-    "Exit",
-    "SocketOption",
-    "cli_config",
-    "command_group",
-    "environment",
-    "silence_grpc",
-    "with_store",
-]
-CliError = BgplbError
-Exit = ExitCode
+from orchestrator.client.environment import DEFAULT_FILES, Environment
 
 
 def command_group(description: str) -> typer.Typer:

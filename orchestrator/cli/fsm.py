@@ -11,16 +11,10 @@ from fsm.policy.table import POLICY
 from fsm.pool import POOL
 from fsm.table import Table
 from orchestrator.cli import egress
-from orchestrator.cli.environment import (
-    CliError,
-    ConfigOption,
-    Environment,
-    Exit,
-    SocketOption,
-    command_group,
-    environment,
-)
+from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
 from orchestrator.cli.output import age, edge_texts, structured, table
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.history import WHOLE_HISTORY, history_now
 from orchestrator.client.sources import require_readable
 from orchestrator.status.egress_history import merged
@@ -98,7 +92,7 @@ def dump(
         if "deleted" in found:
             found["deleted"] = [each for each in found["deleted"] if each["name"] == pool]
     if pool is not None and not machines and not found.get("deleted"):
-        raise CliError(Exit.NOT_FOUND, f"there is no pool '{pool}'; 'bgplb fsm dump' lists all")
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no pool '{pool}'; 'bgplb fsm dump' lists all")
     if output in (DumpFormat.MERMAID, DumpFormat.DOT):
         _draw(output, MachineKind.POOL, machines)
     elif not structured(found, output):
@@ -108,18 +102,22 @@ def dump(
 def read_policy(
     env: Environment, name: str, newest: int, config: Path | None = None, socket: Path | None = None
 ) -> dict[str, Any]:
-    """Return the `fsm dump` document reduced to one egress policy, named as NAMESPACE/NAME. Raises CliError.
+    """Return the `fsm dump` document reduced to one egress policy, named as NAMESPACE/NAME. Raises BgplbError.
 
     The policy's history has its last `newest` transitions, including those caused by failovers of its pool.
     """
     found = history_now(env, WHOLE_HISTORY if newest else 0, None, config, socket)
     if "machine" in found:
-        raise CliError(Exit.UNREACHABLE, "an agent does not know the state of policies; ask etcd or an orchestrator")
+        raise BgplbError(
+            ExitCode.UNREACHABLE, "an agent does not know the state of policies; ask etcd or an orchestrator"
+        )
     policy = next((each for each in found.get("policies", ()) if each["policy"] == name), None)
     if policy is None:
-        raise CliError(Exit.NOT_FOUND, f"there is no policy '{name}'; 'bgplb egress status' lists all")
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy '{name}'; 'bgplb egress status' lists all")
     if "state" not in policy:
-        raise CliError(Exit.UNREACHABLE, "this orchestrator is too old to report the state of policies; upgrade it")
+        raise BgplbError(
+            ExitCode.UNREACHABLE, "this orchestrator is too old to report the state of policies; upgrade it"
+        )
     policy["history"] = merged(policy, found["machines"])[-newest:]
     found.pop("orders", None)
     gateways = [each for each in found["ways_out"] if each["way_out"] == policy["way_out"]]

@@ -8,9 +8,11 @@ import typer
 from pydantic import ValidationError
 
 from orchestrator.cli.egress import show_history
-from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
+from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.fsm import read_policy
 from orchestrator.cli.output import Format, OutputOption, structured, table
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.history import WHOLE_HISTORY, whole_history
 from orchestrator.client.status import status_now
 from orchestrator.config.problems import problems_of
@@ -77,7 +79,7 @@ def explain(
     moves = [each for each in _summaries(environment(ctx), config) if each["moved"] and pool in (None, each["machine"])]
     if not moves:
         who = "no pool has" if pool is None else f"pool {pool!r} has not"
-        raise CliError(Exit.NOT_FOUND, f"{who} moved yet")
+        raise BgplbError(ExitCode.NOT_FOUND, f"{who} moved yet")
     last = moves[-1]
     out = _outage(last["outage_ms"])
     print(f"{last['machine']} moved from {last['what'].replace(' -> ', ' to ')} on {day(last)} UTC.")
@@ -129,21 +131,21 @@ def check(
         histories = history_check.read(dump)
     except ValidationError as error:
         text = "\n".join(str(problem) for problem in problems_of(error, history_check.Dump, where))
-        raise CliError(Exit.BAD_INPUT, text) from error
+        raise BgplbError(ExitCode.BAD_INPUT, text) from error
     violations = history_check.violations(histories)
     steps = sum(len(entries) for entries in histories.values())
     result = {"schema": 1, "machines": len(histories), "transitions": steps, "violations": violations}
     if not structured(result, output):
         print(*violations, f"machines {len(histories)}, transitions {steps}, violations {len(violations)}", sep="\n")
     if violations:
-        raise typer.Exit(Exit.CHECK_FAILED)
+        raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
 def _parsed(file: Path) -> Any:
     try:
         return json.loads(file.read_bytes())
     except OSError as error:
-        raise CliError(Exit.BAD_INPUT, f"{file}: cannot be read: {error.strerror}") from error
+        raise BgplbError(ExitCode.BAD_INPUT, f"{file}: cannot be read: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
         text = f"{file}: is no JSON ({error}); write it with `bgplb fsm dump -o json --history {WHOLE_HISTORY}`"
-        raise CliError(Exit.BAD_INPUT, text) from error
+        raise BgplbError(ExitCode.BAD_INPUT, text) from error

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from orchestrator.cli.environment import CliError, Exit
+from orchestrator.client.errors import BgplbError, ExitCode
 
 COMMANDS = {
     "init": "orchestrator.cli.init:init",
@@ -136,7 +136,7 @@ def _load_plugin(name: str, target: str) -> Any:
         return _load(target)
     except ImportError as error:
         text = f"the plug-in '{name}' ({target}) cannot be loaded: {error}; reinstall it"
-        raise CliError(Exit.PREREQUISITE, text) from error
+        raise BgplbError(ExitCode.PREREQUISITE, text) from error
 
 
 def plugin_hook(plugin: str, hook: str) -> Any:
@@ -232,10 +232,10 @@ class Root(TyperGroup):
         self.commands = Commands()  # type: ignore[assignment]
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command. On CliError, print the message to stderr and exit with its code."""
+        """Run the command. On BgplbError, print the message to stderr and exit with its code."""
         try:
             return super().invoke(ctx)
-        except CliError as error:
+        except BgplbError as error:
             for line in str(error).splitlines():
                 print(f"bgplb: {line}", file=sys.stderr)
             raise typer.Exit(error.code) from error
@@ -313,7 +313,7 @@ def main() -> None:
             "BGPLB_TRACEBACK=1 shows where it happened",
             file=sys.stderr,
         )
-        sys.exit(Exit.CHECK_FAILED)
+        sys.exit(ExitCode.CHECK_FAILED)
 
 
 if __name__ == "__main__":

@@ -14,16 +14,9 @@ from fsm.listing import few
 from fsm.policy.table import PolicyState
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolSpec
 from fsm.wording import shown
-from orchestrator.cli.environment import (
-    CliError,
-    ConfigOption,
-    Environment,
-    Exit,
-    command_group,
-    environment,
-    with_store,
-)
-from orchestrator.client.environment import default_file
+from orchestrator.cli.environment import ConfigOption, command_group, environment
+from orchestrator.client.environment import Environment, default_file, with_store
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import ask_leader
 from orchestrator.config.cli import CliConfig
 from orchestrator.config.problems import capped
@@ -111,8 +104,8 @@ def check(
     if config is not None or default_file(env) is not None:
         try:
             difference = with_store(env, config, lambda store, cli: compare(store, cli, intent))
-        except CliError as error:
-            if error.code != Exit.UNREACHABLE:
+        except BgplbError as error:
+            if error.code != ExitCode.UNREACHABLE:
                 raise
             unreachable = error
     _refuse(difference.conflicts if difference else _conflicts(intent, {}, ()))
@@ -154,16 +147,18 @@ def apply(
         print(ask_leader(env, config, "prune", "intent", reason))
     left = with_store(env, config, lambda store, cli: _wait(env, store, cli, intent, pruned=prune))
     if left.retained:
-        raise CliError(Exit.REFUSED, "\n".join(left.retained))
+        raise BgplbError(ExitCode.REFUSED, "\n".join(left.retained))
     if left.new or left.changed:
         names = few((*left.new, *left.changed))
         text = f"not accepted within 10 s: {names}; is a leader running, and is {directory} the folder that it reads?"
-        raise CliError(Exit.TIMED_OUT, text)
+        raise BgplbError(ExitCode.TIMED_OUT, text)
     if left.missing:
         names = few(left.missing)
         if prune:
-            raise CliError(Exit.TIMED_OUT, f"not deleted within 10 s: {names}; does the leader's folder hold them?")
-        raise CliError(Exit.REFUSED, f"in force and not in {directory}: {names}; delete them with --prune")
+            raise BgplbError(
+                ExitCode.TIMED_OUT, f"not deleted within 10 s: {names}; does the leader's folder hold them?"
+            )
+        raise BgplbError(ExitCode.REFUSED, f"in force and not in {directory}: {names}; delete them with --prune")
     print("accepted")
 
 
@@ -176,16 +171,16 @@ def _read_file(path: Path, name: str) -> Intent:
         with nullcontext(sys.stdin.buffer) if path == STDIN else path.open("rb") as stream:
             data = stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
-        raise CliError(Exit.BAD_INPUT, f"{name}: cannot be read: {error.strerror}") from error
+        raise BgplbError(ExitCode.BAD_INPUT, f"{name}: cannot be read: {error.strerror}") from error
     return _valid(read_single(name, data))
 
 
 def _valid(intent: Intent) -> Intent:
-    """Print the manifest loader's non-fatal warnings and return the parsed manifests. Raises CliError if invalid."""
+    """Print the manifest loader's non-fatal warnings and return the parsed manifests. Raises BgplbError if invalid."""
     for note in intent.notes:
         print(f"note: {note}", flush=True)
     if not intent.ok:
-        raise CliError(Exit.BAD_INPUT, "\n".join(str(problem) for problem in intent.problems))
+        raise BgplbError(ExitCode.BAD_INPUT, "\n".join(str(problem) for problem in intent.problems))
     return intent
 
 
@@ -199,7 +194,7 @@ def _conflicts(intent: Intent, stored: Mapping[str, PoolSpec], identities: Colle
 
 def _refuse(errors: Collection[str]) -> None:
     if errors:
-        raise CliError(Exit.BAD_INPUT, "\n".join(errors))
+        raise BgplbError(ExitCode.BAD_INPUT, "\n".join(errors))
 
 
 async def compare(store: Store, cli: CliConfig, intent: Intent) -> Difference:

@@ -10,9 +10,10 @@ from uuid import uuid4
 
 import typer
 
-from orchestrator.cli.environment import CliError, Exit, command_group, environment
+from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
 from orchestrator.cli.output import Format, OutputOption, structured, table
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE
 from orchestrator.notify.events import trial
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, is_http
@@ -71,7 +72,7 @@ def add(
     if interval is not None and not heartbeat:
         raise typer.BadParameter("--interval needs --heartbeat")
     if name is not None and not re.fullmatch(DNS_LABEL, name):
-        raise CliError(Exit.BAD_INPUT, f"--name must be {NAME_RULE}")
+        raise BgplbError(ExitCode.BAD_INPUT, f"--name must be {NAME_RULE}")
     interval_s = (interval or DEFAULT_INTERVAL_S) if heartbeat else None
     with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
         url = _read_url() if url == "-" else url
@@ -81,16 +82,16 @@ def add(
             if same := next((each for each in present if each.url == url), None):
                 if same.heartbeat_s != interval_s or name not in (None, same.name):
                     text = f"receiver {same.name} has this URL; to change it, first: bgplb notify remove {same.name}"
-                    raise CliError(Exit.REFUSED, text)
+                    raise BgplbError(ExitCode.REFUSED, text)
                 print(f"receiver {same.name} already has this URL")
                 return
             taken = [each.name for each in present]
             if name in taken:
-                raise CliError(
-                    Exit.REFUSED, f"the name {name} is taken; choose another, or: bgplb notify remove {name}"
+                raise BgplbError(
+                    ExitCode.REFUSED, f"the name {name} is taken; choose another, or: bgplb notify remove {name}"
                 )
             if len(present) >= MAX_RECEIVERS:
-                raise CliError(Exit.REFUSED, f"at most {MAX_RECEIVERS} receivers are allowed; remove one first")
+                raise BgplbError(ExitCode.REFUSED, f"at most {MAX_RECEIVERS} receivers are allowed; remove one first")
             name = name or receivers.default_name(url, taken, heartbeat=heartbeat)
             added = Receiver(name=name, url=url, heartbeat_s=interval_s)
             receivers.write(local.folder / FILE, [*present, added], local.config)
@@ -106,16 +107,16 @@ def _read_url() -> str:
 
 
 def _service(url: str, interval_s: int | None) -> str:
-    """Return the name of the service that `url` belongs to, without contacting it. Raises CliError."""
+    """Return the name of the service that `url` belongs to, without contacting it. Raises BgplbError."""
     if not is_url(url):
-        raise CliError(Exit.BAD_INPUT, f"the URL must be {URL_RULE}; 'bgplb notify add --help' has examples")
+        raise BgplbError(ExitCode.BAD_INPUT, f"the URL must be {URL_RULE}; 'bgplb notify add --help' has examples")
     if interval_s is not None:
         if not is_http(url):
-            raise CliError(Exit.BAD_INPUT, "the URL of a heartbeat must be a valid http:// or https:// URL")
+            raise BgplbError(ExitCode.BAD_INPUT, "the URL of a heartbeat must be a valid http:// or https:// URL")
         return f"a heartbeat every {interval_s} s while the status is OK"
     (result,) = _run([Job("check", "new", url)])
     if result.error:
-        raise CliError(Exit.BAD_INPUT, f"URL: {result.error}; 'bgplb notify add --help' has examples")
+        raise BgplbError(ExitCode.BAD_INPUT, f"URL: {result.error}; 'bgplb notify add --help' has examples")
     return result.service
 
 
@@ -134,7 +135,7 @@ def _check_applied(local: LocalOrchestrator) -> None:
     if report is None:
         print(f"{NOT_RUNNING}; the change applies when it starts")
     elif report["problem"]:
-        raise CliError(Exit.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
+        raise BgplbError(ExitCode.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
     if len(local.config.etcd.endpoints) > 1:
         print("only the leader sends: make the same change on every orchestrator's host")
 
@@ -198,13 +199,13 @@ def test(
         print(f"warning: {NOT_RUNNING}, so this command sends the test itself", file=sys.stderr)
         results = list(map(asdict, _run(trial_jobs(chosen, trial(str(uuid4()), local.config.name, env.wall_ms())))))
     elif report["problem"]:
-        raise CliError(Exit.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
+        raise BgplbError(ExitCode.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
     else:
         results = report["results"]
     for result in sorted(results, key=lambda result: result["receiver"]):
         print(f"{result['receiver']}: {'FAILED: ' + result['error'] if result['error'] else 'delivered'}")
     if any(result["error"] for result in results):
-        raise typer.Exit(Exit.CHECK_FAILED)
+        raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
 @app.command()
@@ -229,9 +230,11 @@ def remove(
 
 
 def _select(present: Sequence[Receiver], name: str | None) -> list[Receiver]:
-    """Return the receiver `name`, or all. Raises CliError, without repeating `name`, which may be a mistyped URL."""
+    """Return the receiver `name`, or all. Raises BgplbError, without repeating `name`, which may be a mistyped URL."""
     if not present:
-        raise CliError(Exit.NOT_FOUND, "there are no receivers; add one with 'bgplb notify add URL'")
+        raise BgplbError(ExitCode.NOT_FOUND, "there are no receivers; add one with 'bgplb notify add URL'")
     if chosen := [each for each in present if name in (None, each.name)]:
         return chosen
-    raise CliError(Exit.NOT_FOUND, f"there is no such receiver; there are: {', '.join(each.name for each in present)}")
+    raise BgplbError(
+        ExitCode.NOT_FOUND, f"there is no such receiver; there are: {', '.join(each.name for each in present)}"
+    )

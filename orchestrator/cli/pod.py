@@ -8,7 +8,8 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.enrolment import KubeconfigOption
-from orchestrator.cli.environment import CliError, Exit, command_group, environment
+from orchestrator.cli.environment import command_group, environment
+from orchestrator.client.errors import BgplbError, ExitCode
 
 app = command_group("Commands that the Helm chart runs in gateway pods.\n\n\b\nExample:\n  bgplb node-agent pod bird")
 
@@ -119,7 +120,7 @@ def _uninstall(step: str, namespace: str, wait_s: float, kubeconfig: Path | None
         try:
             await (uninstall.stop() if step == "stop" else uninstall.finish())
         except ApiError as error:
-            raise CliError(Exit.UNREACHABLE, str(error)) from error
+            raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
         finally:
             await api.close()
 
@@ -138,6 +139,6 @@ def _logged(role: str, name: str) -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        raise CliError(Exit.BAD_INPUT, str(error)) from error
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
     except EXPECTED as error:
         raise typer.Exit(ended(error)) from error

@@ -5,17 +5,10 @@ from typing import Annotated, Any
 
 import typer
 
-from orchestrator.cli.environment import (
-    CliError,
-    ConfigOption,
-    Environment,
-    Exit,
-    SocketOption,
-    command_group,
-    environment,
-)
+from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
 from orchestrator.cli.output import Format, structured, table
-from orchestrator.client.environment import ask_socket
+from orchestrator.client.environment import Environment, ask_socket
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import ask_leader
 
 app = command_group(
@@ -134,12 +127,12 @@ def addresses(
 
 
 def _ask_orchestrator(env: Environment, socket: Path | None, request: dict[str, object]) -> dict[str, Any]:
-    """Query the orchestrator at `socket`, or else the first local one that responds. Raises CliError."""
+    """Query the orchestrator at `socket`, or else the first local one that responds. Raises BgplbError."""
     paths = [socket] if socket is not None else sorted(set(env.run.glob("*.sock")) - set(env.run.glob("*.agent.sock")))
-    refusal = CliError(Exit.UNREACHABLE, f"no orchestrator runs here: no admin socket in {env.run}; try --socket")
+    refusal = BgplbError(ExitCode.UNREACHABLE, f"no orchestrator runs here: no admin socket in {env.run}; try --socket")
     for path in paths:
         try:
             return ask_socket(path, request)
-        except CliError as error:
+        except BgplbError as error:
             refusal = error
     raise refusal

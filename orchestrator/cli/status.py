@@ -7,8 +7,10 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, SocketOption, environment
+from orchestrator.cli.environment import ConfigOption, SocketOption, environment
 from orchestrator.cli.output import Format, OutputOption, structured
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import status_now
 from orchestrator.status.document import Status
 from orchestrator.status.verdict import Word
@@ -69,7 +71,7 @@ def status(
 
         show(found, env.wall_ms(), wide=output is Format.WIDE)
     if found["verdict"]["word"] != Word.OK:
-        raise typer.Exit(Exit.CHECK_FAILED if wait is None else Exit.TIMED_OUT)
+        raise typer.Exit(ExitCode.CHECK_FAILED if wait is None else ExitCode.TIMED_OUT)
 
 
 def when_well(env: Environment, seen: Callable[[], Status], wait_s: int) -> Status:
@@ -86,8 +88,8 @@ def when_well(env: Environment, seen: Callable[[], Status], wait_s: int) -> Stat
             why = "; ".join(found["verdict"]["reasons"]) or found["verdict"]["text"]
             if found["verdict"]["word"] == Word.OK or env.clock.now() >= until_s:
                 return found
-        except CliError as error:
-            if error.code != Exit.UNREACHABLE or env.clock.now() >= until_s:
+        except BgplbError as error:
+            if error.code != ExitCode.UNREACHABLE or env.clock.now() >= until_s:
                 raise
             why = str(error)
         if why != last_message:
@@ -109,8 +111,8 @@ def _watch(env: Environment, seen: Callable[[], Status], *, wide: bool) -> None:
             try:
                 found = seen()
                 now = f"{found['verdict']['word']}: {found['verdict']['text']}"
-            except CliError as error:
-                if error.code != Exit.UNREACHABLE:
+            except BgplbError as error:
+                if error.code != ExitCode.UNREACHABLE:
                     raise
                 found, now = None, f"UNKNOWN: {error}"
             if sys.stdout.isatty():

@@ -26,7 +26,7 @@ from fsm.records import (
 )
 from fsm.types import Instant
 from fsm.witness import view_gateway
-from orchestrator.cli.environment import Environment
+from orchestrator.client.environment import Environment
 from orchestrator.status.view import known_from
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Guard, Op, Put, Snapshot, TxnResult

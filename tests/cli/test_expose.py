@@ -13,8 +13,8 @@ from dataplane.host.networks import HostNetwork
 from dataplane.host.sockets import Listener
 from fsm.records import HealthCheck, Identity
 from fsm.records.forwarding import Forward, PortMapping
-from orchestrator.cli.environment import Environment
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
 from orchestrator.intent.example import example_manifests
 from orchestrator.intent.folder import read_now
 from orchestrator.site.expose import networks, server

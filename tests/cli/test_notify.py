@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import ExitCode
 from orchestrator.config.problems import ConfigError
 from orchestrator.notify.receivers import parse
 from tests.notify.receivers import HttpReceiver
@@ -37,12 +38,12 @@ def test_add_list_test_and_remove(bgplb, tmp_path):
         assert web.requests[0].json["title"] == "bgplb test: This receiver works."
     bgplb("notify", "add", "--heartbeat", URL)
     assert "already has this URL" in bgplb("notify", "add", "--heartbeat", URL)
-    bgplb("notify", "add", "--heartbeat", "--interval", "300", URL, code=Exit.REFUSED)
-    bgplb("notify", "add", "--heartbeat", "--name", "ntfy", f"{URL}/2", code=Exit.REFUSED)
+    bgplb("notify", "add", "--heartbeat", "--interval", "300", URL, code=ExitCode.REFUSED)
+    bgplb("notify", "add", "--heartbeat", "--name", "ntfy", f"{URL}/2", code=ExitCode.REFUSED)
     bgplb("notify", "add", "--heartbeat", f"{URL}/2")
     rows = [line.split()[:2] for line in bgplb("notify", "list").splitlines()[1:4]]
     assert rows == [["ntfy", "ntfy://***"], ["heartbeat", "https://***"], ["heartbeat-2", "https://***"]]
-    assert "there are: ntfy, heartbeat" in bgplb("notify", "remove", f"{URL}/3", code=Exit.NOT_FOUND)
+    assert "there are: ntfy, heartbeat" in bgplb("notify", "remove", f"{URL}/3", code=ExitCode.NOT_FOUND)
     for name in ("ntfy", URL, "heartbeat-2"):
         bgplb("notify", "remove", name)
     assert not (tmp_path / "notifications.yaml").exists()
@@ -62,13 +63,13 @@ def test_add_list_test_and_remove(bgplb, tmp_path):
     ],
 )
 def test_bad_input_changes_nothing(bgplb, tmp_path, words):
-    assert len(bgplb(*words, code=Exit.BAD_INPUT).splitlines()) == 1
+    assert len(bgplb(*words, code=ExitCode.BAD_INPUT).splitlines()) == 1
     assert [each.name for each in tmp_path.iterdir()] == ["orchestrator.yaml"]
 
 
 def test_a_host_without_an_orchestrator_is_told_where_to_go(bgplb, tmp_path):
     (tmp_path / "orchestrator.yaml").unlink()
-    assert "notificationsSecret" in bgplb("notify", "add", URL, code=Exit.NOT_FOUND)
+    assert "notificationsSecret" in bgplb("notify", "add", URL, code=ExitCode.NOT_FOUND)
 
 
 @pytest.mark.parametrize(

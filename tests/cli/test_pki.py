@@ -11,8 +11,8 @@ import pytest
 from cryptography import x509
 from typer.testing import CliRunner
 
-from orchestrator.cli.environment import Exit
 from orchestrator.cli.main import app
+from orchestrator.client.errors import ExitCode
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.registry import common_metrics
 from orchestrator.pki.folder import Folder
@@ -65,7 +65,7 @@ def test_renew_members_gives_only_members_the_shared_common_name(folder: Path) -
 def test_what_is_there_stays(folder: Path) -> None:
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     code, said = pki("init", folder=folder)
-    assert code == Exit.REFUSED
+    assert code == ExitCode.REFUSED
     assert "invalidate" in said
     assert pki("issue", *EVERYBODY, "--node", "gw-b", folder=folder) == (0, f"{folder}/bgplb-node-gw-b.pem and .key\n")
     assert {name: (folder / name).read_bytes() for name in before} == before
@@ -76,7 +76,7 @@ def test_what_ends_soon_is_told_and_renewed(folder: Path) -> None:
     assert pki("renew", folder=folder) == (0, "no certificate expires within 90 days\n")
     assert pki("renew", "--within", "900", "--days", "20", folder=folder)[0] == 0
     code, said = pki("status", "-o", "json", folder=folder)
-    assert code == Exit.CHECK_FAILED
+    assert code == ExitCode.CHECK_FAILED
     days = {each["name"]: each["days"] for each in json.loads(said)["certificates"]}
     assert days.pop("ca") > 3600, "the authority stays: everybody knows it"
     assert set(days.values()) == {19}
@@ -87,9 +87,9 @@ def test_what_ends_soon_is_told_and_renewed(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
-        (["issue", "--member", "etcd-1"], Exit.BAD_INPUT, "must be NAME=ADDRESS, such as etcd-1=10.99.0.11"),
-        (["issue", "--edge", "../edge"], Exit.BAD_INPUT, "not a name"),
-        (["issue", "--member", "../x=10.0.0.1"], Exit.BAD_INPUT, "not a name"),
+        (["issue", "--member", "etcd-1"], ExitCode.BAD_INPUT, "must be NAME=ADDRESS, such as etcd-1=10.99.0.11"),
+        (["issue", "--edge", "../edge"], ExitCode.BAD_INPUT, "not a name"),
+        (["issue", "--member", "../x=10.0.0.1"], ExitCode.BAD_INPUT, "not a name"),
     ],
 )
 def test_bad_words_are_refused(folder: Path, words: list[str], code: int, text: str) -> None:
@@ -100,7 +100,7 @@ def test_bad_words_are_refused(folder: Path, words: list[str], code: int, text: 
 def test_without_an_authority_there_is_a_way_on(tmp_path: Path) -> None:
     for word in ("issue", "renew"):
         code, said = pki(word, folder=tmp_path)
-        assert code == Exit.NOT_FOUND
+        assert code == ExitCode.NOT_FOUND
         assert "'bgplb pki init' creates one" in said
 
 
@@ -121,4 +121,4 @@ def test_daemons_say_when_their_certificates_end(folder: Path) -> None:
 def test_a_file_that_is_no_certificate_is_named(folder: Path) -> None:
     (folder / "old.pem").write_text("nonsense")
     code, said = pki("status", folder=folder)
-    assert (code, "old.pem is not a PEM certificate" in said) == (Exit.BAD_INPUT, True), said
+    assert (code, "old.pem is not a PEM certificate" in said) == (ExitCode.BAD_INPUT, True), said

@@ -9,8 +9,9 @@ from datetime import timedelta
 import pytest
 from typer.testing import CliRunner
 
-from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import ExitCode
 from orchestrator.site.backup import archive
 from orchestrator.site.backup.archive import ETCD, HEADER, pack, unpack
 from orchestrator.site.backup.restore import next_counter, next_meta
@@ -109,7 +110,7 @@ def test_a_bad_backup_gets_one_error_and_changes_nothing(case, restore, tmp_path
     data, reason = BAD[case]
     result = restore(data, "--force")
     (line,) = result.output.splitlines()
-    assert result.exit_code == Exit.BAD_INPUT
+    assert result.exit_code == ExitCode.BAD_INPUT
     assert reason in line
     assert line.endswith("nothing was changed")
     assert not (tmp_path / "etc").exists()
@@ -124,7 +125,7 @@ def test_a_configured_host_needs_force(restore, tmp_path):
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc/joined.json").write_text('{"machine": "other"}')
     result = restore(GOOD)
-    assert (result.exit_code, "--force" in result.output) == (Exit.REFUSED, True)
+    assert (result.exit_code, "--force" in result.output) == (ExitCode.REFUSED, True)
     assert [path.name for path in (tmp_path / "etc").iterdir()] == ["joined.json"]
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.environment import CliError
 from orchestrator.cli.init import after_move
+from orchestrator.client.errors import BgplbError
 from orchestrator.config.problems import ConfigError
 from orchestrator.pki.folder import Folder
 from orchestrator.site.backup.archive import unpack
@@ -66,7 +66,7 @@ def test_the_address_on_a_new_host(host_has, before, own, option, after):
 
 def test_a_private_address_is_not_taken_for_the_public_one(host_has):
     host_has("10.0.0.5")
-    with pytest.raises(CliError, match="--address"):
+    with pytest.raises(BgplbError, match="--address"):
         new_location(server(OLD), None, None)
 
 

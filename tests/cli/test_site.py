@@ -20,8 +20,9 @@ from typer.testing import CliRunner
 
 from dataplane.host import atomic_file
 from orchestrator.cli.config import model_of
-from orchestrator.cli.environment import CliError, Environment, Exit
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load, parse
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.intent.folder import read_now
@@ -63,7 +64,7 @@ def keys(text: str) -> set[str]:
 
 def test_each_machine_gets_a_file_with_its_own_keys_alone(site: Path) -> None:
     code, said = apply(site)
-    assert code == Exit.DONE, said
+    assert code == ExitCode.DONE, said
     made, folder = machines(site), site.parent
     assert tuple(made) == MACHINES
     assert {path.stat().st_mode & 0o777 for path in (folder / "machines").iterdir()} == {0o600}
@@ -84,7 +85,7 @@ def test_orchestrators_keep_a_pool_that_moved_to_a_subfolder(site: Path, tmp_pat
     (folder / "edge.json").write_text(json.dumps(objects["EdgeGateway"]), encoding="utf-16")
     (folder / "edge backup.json").write_bytes(b"\xff")
     code, output = apply(site)
-    assert code == Exit.DONE and "note: pools/web.yaml: skipped" in output
+    assert code == ExitCode.DONE and "note: pools/web.yaml: skipped" in output
     copy.mkdir()
     for name, text in parse(machines(site)["orch-1"].encode(), Machine, "bundle").manifests.items():
         (copy / name).write_text(text)
@@ -97,7 +98,7 @@ def test_the_example_manifests_fit_the_example_site(site: Path) -> None:
     for role, path in (("site", site), ("manifests", site.parent / "manifests/web.yaml")):
         path.write_text(CliRunner().invoke(app, ["config", "example", role]).stdout)
     code, output = apply(site)
-    assert code == Exit.DONE and "note:" not in output
+    assert code == ExitCode.DONE and "note:" not in output
 
 
 def test_two_at_once_make_one_authority(site: Path) -> None:
@@ -123,11 +124,11 @@ def test_another_run_changes_nothing_and_a_new_machine_nothing_of_the_others(sit
     apply(site)
     before = {path: path.read_bytes() for path in site.parent.rglob("*") if path.is_file()}
     code, said = apply(site)
-    assert (code, "once 2 of 3 orchestrators have joined" in said) == (Exit.UNREACHABLE, True)
+    assert (code, "once 2 of 3 orchestrators have joined" in said) == (ExitCode.UNREACHABLE, True)
     assert {path: path.read_bytes() for path in site.parent.rglob("*") if path.is_file()} == before
     site.write_text(SITE.replace("operators:", "  - {name: gw-c, address: 10.10.0.13}\noperators:"))
     code, said = apply(site)
-    assert code == Exit.DONE
+    assert code == ExitCode.DONE
     assert "gw-c is in no EdgeGateway" in said
     del before[site]
     assert {path: path.read_bytes() for path in before} == before
@@ -163,7 +164,7 @@ def test_a_bad_description_is_one_sentence_and_makes_nothing(site: Path, old: st
     assert old in SITE
     site.write_text(SITE.replace(old, new))
     code, found = apply(site)
-    assert (code, said in found) == (Exit.BAD_INPUT, True), found
+    assert (code, said in found) == (ExitCode.BAD_INPUT, True), found
     assert not (site.parent / "pki").exists()
 
 
@@ -171,7 +172,7 @@ def test_etcd_keeps_its_members(site: Path) -> None:
     apply(site)
     site.write_text(SITE.replace("10.99.0.13", "10.99.0.14"))
     code, said = apply(site)
-    assert code == Exit.BAD_INPUT
+    assert code == ExitCode.BAD_INPUT
     assert (
         "orchestrators: value 'a list': must be as before (orch-1 10.99.0.11, orch-2 10.99.0.12, orch-3 10.99.0.13)"
         in said
@@ -183,18 +184,18 @@ def test_an_authority_whose_key_is_kept_elsewhere_stays_the_sites(site: Path) ->
     pki = site.parent / "pki"
     before = {path: path.read_bytes() for path in site.parent.rglob("*") if path.is_file()}
     key = (pki / "ca.key").rename(site.parent / "elsewhere")
-    assert apply(site)[0] == Exit.UNREACHABLE
+    assert apply(site)[0] == ExitCode.UNREACHABLE
     site.write_text(SITE.replace("operators:", "  - {name: gw-c, address: 10.10.0.13}\noperators:"))
     code, said = apply(site)
-    assert (code, f"{pki}/ca.key is missing" in said) == (Exit.NOT_FOUND, True), said
+    assert (code, f"{pki}/ca.key is missing" in said) == (ExitCode.NOT_FOUND, True), said
     key.rename(pki / "ca.key")
     del before[site]
     assert {path: path.read_bytes() for path in before} == before
-    assert apply(site)[0] == Exit.DONE
+    assert apply(site)[0] == ExitCode.DONE
     for name in ("ca.pem", "ca.key"):
         (pki / name).unlink()
     code, said = apply(site)
-    assert (code, "has an authority" in said) == (Exit.REFUSED, True), said
+    assert (code, "has an authority" in said) == (ExitCode.REFUSED, True), said
 
 
 def test_an_authority_without_its_certificate_gets_one_and_what_it_has_signed_stays(site: Path) -> None:
@@ -203,7 +204,7 @@ def test_an_authority_without_its_certificate_gets_one_and_what_it_has_signed_st
     (pki / "ca.pem").unlink()  # as after an early end; 'ca.key' is written first
     before = {path: path.read_bytes() for path in pki.iterdir()}
     code, said = apply(site)
-    assert code == Exit.DONE, said
+    assert code == ExitCode.DONE, said
     assert {path: path.read_bytes() for path in before} == before
     assert read_machine(site.parent / "machines" / "gw-a.yaml").name == "gw-a"
 
@@ -236,7 +237,7 @@ def test_what_is_in_the_way_is_named_with_the_next_step(site: Path) -> None:
     key.unlink()
     assert f"{key} is missing: restore it, or remove {key.with_suffix('.pem')} too" in apply(site)[1]
     key.with_suffix(".pem").unlink()
-    assert apply(site)[0] == Exit.DONE
+    assert apply(site)[0] == ExitCode.DONE
 
 
 def test_both_setups_lead_to_the_same_configuration(site: Path) -> None:
@@ -257,7 +258,7 @@ def test_both_setups_lead_to_the_same_configuration(site: Path) -> None:
 @pytest.mark.parametrize(("name", "role"), [("edge-1", "edge-agent"), ("gw-a", "node-agent")])
 def test_an_orchestrator_behind_nat_may_also_run_an_agent(site: Path, name: str, role: str) -> None:
     site.write_text(SITE.replace("name: orch-3,", f"name: {name}, endpoint: three.example.net,"))
-    assert apply(site)[0] == Exit.DONE
+    assert apply(site)[0] == ExitCode.DONE
     shared, other = (files_of(read_machine(site.parent / f"machines/{each}.yaml"), ETC) for each in (name, "gw-b"))
     agent, orchestrator = (parse(shared[f"{r}.yaml"].text.encode(), model_of(r), r) for r in (role, "orchestrator"))
     assert len({agent.run_dir, agent.state_dir, orchestrator.run_dir, orchestrator.state_dir}) == 4
@@ -299,7 +300,7 @@ def test_a_file_that_was_changed_on_its_way_is_refused_and_shows_no_key(site: Pa
     (secret,) = keys(good)
     for text, said in tampered(good):
         file.write_text(text)
-        with pytest.raises(CliError) as caught:
+        with pytest.raises(BgplbError) as caught:
             read_machine(file)
         assert said in str(caught.value), (said, str(caught.value))
         assert secret[:12] not in str(caught.value)
@@ -309,24 +310,26 @@ def test_a_link_or_a_file_that_others_may_read_is_refused(site: Path, tmp_path: 
     apply(site)
     file, link = site.parent / "machines" / "gw-a.yaml", tmp_path / "link.yaml"
     link.symlink_to(file)
-    with pytest.raises(CliError, match=r"link\.yaml: "):
+    with pytest.raises(BgplbError, match=r"link\.yaml: "):
         read_machine(link)
     file.chmod(0o640)
-    with pytest.raises(CliError, match="chmod 600"):
+    with pytest.raises(BgplbError, match="chmod 600"):
         read_machine(file)
 
 
 def test_only_root_joins(site: Path, tmp_path: Path) -> None:
     nobody = Environment(etc=tmp_path / "etc", is_root=lambda: False)
     done = CliRunner().invoke(app, ["site", "join", str(site)], obj=nobody)
-    assert (done.exit_code, "use sudo" in done.output) == (Exit.PREREQUISITE, True)
+    assert (done.exit_code, "use sudo" in done.output) == (ExitCode.PREREQUISITE, True)
 
 
 def test_a_file_whose_certificates_have_ended_replaces_nothing(site: Path, tmp_path: Path) -> None:
     apply(site)
     late = Environment(etc=tmp_path / "etc", is_root=lambda: True, wall_ms=lambda: wall_ms() + 900 * 86_400_000)
     done = CliRunner().invoke(app, ["site", "join", str(site.parent / "machines" / "gw-a.yaml")], obj=late)
-    assert (done.exit_code, "login: its certificate expired on" in done.output) == (Exit.BAD_INPUT, True), done.output
+    assert (done.exit_code, "login: its certificate expired on" in done.output) == (ExitCode.BAD_INPUT, True), (
+        done.output
+    )
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ import pytest
 import typer
 
 from orchestrator.cli import main
-from orchestrator.cli.environment import CliError
 from orchestrator.cli.verify import clients, datapath, echo_client, tcp_connect
 from orchestrator.cli.verify.drill import Step, junit, outage_ms, settled
 from orchestrator.cli.verify.picture import Point
+from orchestrator.client.errors import BgplbError
 
 
 def test_an_outage_is_from_the_first_that_failed_to_the_first_that_stood_again() -> None:
@@ -112,7 +112,7 @@ def test_without_a_name_only_exposed_services_or_a_single_pool_are_moved():
     assert clients.default_pools([web]) == [web]
     assert clients.default_pools([web, exposed, exposed]) == [exposed, exposed]
     for pools, message in (([web, mail], "name the pool"), ([], "bgplb expose")):
-        with pytest.raises((CliError, typer.BadParameter), match=message):
+        with pytest.raises((BgplbError, typer.BadParameter), match=message):
             clients.default_pools(pools)
 
 

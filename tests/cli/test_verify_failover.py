@@ -14,10 +14,10 @@ from types import SimpleNamespace
 import pytest
 import typer
 
-from orchestrator.cli.environment import CliError
 from orchestrator.cli.verify import application, clients, command, drill
 from orchestrator.cli.verify.application import Protocol, Reply, Result
 from orchestrator.cli.verify.picture import Point
+from orchestrator.client.errors import BgplbError
 
 UDP = {"address": "10.79.0.1", "protocol": "udp", "port": 53, "end_port": 53, "to_port": 53, "check": "EveryPort"}
 GATEWAY = {"name": "gw-b", "group": "g", "agent": "fresh", "judgement": "none", "drained": False, "leaving": False}
@@ -181,7 +181,7 @@ def test_the_application_is_asked_once_through_each_gateway(monkeypatch, results
 
 def test_nothing_moves_if_the_application_fails_at_first(monkeypatch):
     path = Path(monkeypatch, lambda *_: False)
-    with pytest.raises(CliError, match="test not started"):
+    with pytest.raises(BgplbError, match="test not started"):
         path.drill(lambda: Reply(Result.FAILED, "no application answers"))
     assert path.moved_s < 0
 

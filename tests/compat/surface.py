@@ -23,8 +23,9 @@ import yaml
 from typer.testing import CliRunner
 
 from orchestrator.cli.config import model_of
-from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import ExitCode
 
 OF_SITE = ("status", "fsm dump --history 200", "history", "history check --live", "egress status")
 ROUTES = ("/metrics", "/healthz", "/readyz", "/", "/status.json")
@@ -168,7 +169,7 @@ def served(folder, endpoint, port):
 
 def surface(source, endpoint, port, *prefixes):
     yield from commands(typer.main.get_command(app), "bgplb")
-    yield from (f"exit {code.name} = {code.value}" for code in Exit)
+    yield from (f"exit {code.name} = {code.value}" for code in ExitCode)
     yield from files(Path(source))
     yield from kubernetes(Path(source) / "deploy/kubernetes/chart")
     yield from metrics(Path(source))

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from bgplb_lab.control import wait_for
 
-from orchestrator.cli.environment import Exit
+from orchestrator.client.errors import ExitCode
 from orchestrator.site.join.access import KEYS
 from tests.contract.auth.server import PUBLIC, cluster_server, helm_values
 from tests.contract.auth.test_cluster_join import is_refused
@@ -137,7 +137,7 @@ async def three_steps(cluster: ControlPlane, person: Person, site: Site, pods: P
         assert [await is_refused(store, KEYS.heartbeat("node", name)) for name in (node, other_node)] == [False, True]
     status = json.loads(await site.run(f"status -o json --config {site.etc}/site/etcd-root.yaml", 1))
     assert [each["name"] for each in (*status["edges"], *status["gateways"])] == ["server", "gw-a", "gw-b"]
-    assert "kubectl label node gw-a" in await site.run("gateway remove gw-a", Exit.REFUSED)
+    assert "kubectl label node gw-a" in await site.run("gateway remove gw-a", ExitCode.REFUSED)
     assert "violate" not in cluster.run("label", "--dry-run=server", "namespace", SYSTEM, RESTRICTED).stderr
 
     secrets = {name: pods.secret(name) for name in ("cluster", "orchestrator-logins")}

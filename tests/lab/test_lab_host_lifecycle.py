@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from orchestrator.cli.environment import Exit
+from orchestrator.client.errors import ExitCode
 from orchestrator.pki.authority import Authority
 from tests.packages.home_site import GATEWAYS, SERVER, download
 from tests.packages.quick_start import COMMANDS, QuickStart
@@ -85,7 +85,7 @@ def test_setup_avoids_the_hosts_networks_and_ports(site):
     assert all(text in printed for text in ("tunnel.ipv4 is 10.177.0.0/16", "UDP 51920-51927", "127.0.0.1:9188"))
     site.enter(*first)
     assert "10.187.0.1/31" in site["gw-a"].run("ip", "address")
-    assert "overlaps 10.187.3.0/24 on eth0" in site.enter(*second, Exit.REFUSED)
+    assert "overlaps 10.187.3.0/24 on eth0" in site.enter(*second, ExitCode.REFUSED)
     assert site["gw-b"].run("ls", "/etc/bgplb") == ""
     site["gw-b"].run("ip", "address", "delete", "10.187.3.9/24", "dev", "eth0")
     site.play([second, expose])
@@ -102,7 +102,7 @@ def test_the_servers_status_warns_about_a_gateways_certificate_and_renewal(site)
     site["gw-a"].run("systemctl", "disable", "--now", "bgplb-renew.timer")
     site["gw-b"].write("/etc/bgplb/old.pem", old.pem)
     site.wait(lambda: len(site.status().get("warnings", ())) == 2, "both warnings", 90)
-    printed = site.enter(SERVER, "bgplb status", Exit.CHECK_FAILED)
+    printed = site.enter(SERVER, "bgplb status", ExitCode.CHECK_FAILED)
     assert printed.startswith("DEGRADED")
     assert "gw-b: the certificate /etc/bgplb/old.pem expires" in printed
     assert "systemctl enable --now bgplb-renew.timer" in printed

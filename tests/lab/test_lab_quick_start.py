@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from orchestrator.cli.environment import Exit
+from orchestrator.client.errors import ExitCode
 from tests.packages.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.packages.quick_start import COMMANDS, QuickStart, join_command
 
@@ -60,11 +60,11 @@ def test_a_failed_join_gives_one_error_and_leaves_nothing(server_only: tuple[Qui
     site.enter(SERVER, f"bgplb token revoke {revoked.split()[-1].partition('.')[0]}")
     before = site["gw-a"].type(FOOTPRINT)
     for command, code, word in (
-        (corrupt(site.join, 1), Exit.REFUSED, "token"),
-        (corrupt(site.join, 2), Exit.REFUSED, "CA"),
-        (revoked, Exit.REFUSED, "revoked"),
-        (expired, Exit.REFUSED, "expired"),
-        (site.join.replace(PUBLIC, CLIENT), Exit.UNREACHABLE, CLIENT),
+        (corrupt(site.join, 1), ExitCode.REFUSED, "token"),
+        (corrupt(site.join, 2), ExitCode.REFUSED, "CA"),
+        (revoked, ExitCode.REFUSED, "revoked"),
+        (expired, ExitCode.REFUSED, "expired"),
+        (site.join.replace(PUBLIC, CLIENT), ExitCode.UNREACHABLE, CLIENT),
     ):
         (error,) = site.enter("gw-a", f"{command} --open-firewall", code).splitlines()
         assert word in error
@@ -86,7 +86,7 @@ def test_repeating_the_commands_is_harmless(site: QuickStart) -> None:
 
 
 def test_the_server_keeps_its_other_ports(site: QuickStart) -> None:
-    assert "in use" in site.enter(SERVER, "bgplb expose 22/tcp --to 192.168.1.20:443", Exit.REFUSED)
+    assert "in use" in site.enter(SERVER, "bgplb expose 22/tcp --to 192.168.1.20:443", ExitCode.REFUSED)
     assert site.fetch(22) == [SERVER, CLIENT]
     site.listen(site[SERVER], 5432)
     assert site.fetch(5432) == [], "ufw must still protect the server"
@@ -97,7 +97,7 @@ def test_verify_does_not_pass_while_the_server_drops_clients(site: QuickStart) -
     site[SERVER].run("nft", BLOCK)
     try:
         assert not site.served()
-        refusal = site.enter(SERVER, "bgplb verify failover", Exit.REFUSED)
+        refusal = site.enter(SERVER, "bgplb verify failover", ExitCode.REFUSED)
         assert "cannot connect" in refusal or "table ip block" in refusal  # the agent may have found the rule first
     finally:
         site[SERVER].run("nft", "delete table ip block")
@@ -129,8 +129,8 @@ def test_a_removed_gateway_hands_over_and_loses_its_access(site: QuickStart) -> 
     site.wait(lambda: f"bgplb:{removed}" not in site[SERVER].run("ip", "link"), "the removal of its tunnel")
     assert site.fetch() == ["service", site.addresses[kept]]
     assert [gateway["name"] for gateway in site.status()["gateways"]] == [kept]
-    site.enter(removed, "bgplb renew --force", Exit.REFUSED)
-    assert "permission denied" in site.enter(removed, "bgplb doctor", Exit.CHECK_FAILED)
+    site.enter(removed, "bgplb renew --force", ExitCode.REFUSED)
+    assert "permission denied" in site.enter(removed, "bgplb doctor", ExitCode.CHECK_FAILED)
     site.enter(removed, "bgplb reset --yes")
     assert "bgplb" not in site[removed].type("ufw status; ip link; nft list tables")
     assert "22/tcp" in site[removed].run("ufw", "status")

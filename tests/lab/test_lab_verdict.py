@@ -6,7 +6,7 @@ import pytest
 from bgplb_lab.demo import EDGE
 from bgplb_lab.topology import Service
 
-from orchestrator.cli.environment import Exit
+from orchestrator.client.errors import ExitCode
 from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.lab.test_lab_expose import SERVER, eventually
 from tests.lab.test_lab_real_services import expose, start_mariadb, start_nginx, start_sshd, wait_for_verdict
@@ -64,7 +64,7 @@ def test_a_service_on_one_gateway_is_ok_and_one_that_was_lost_is_not(lab, bgplb)
     assert "served by gw-b" in printed and "the health check fails on gw-a" in printed and "warning" not in printed
     assert "note: expose-tcp-443: the service is not set up on every gateway" in bgplb("status --wait 20")
     assert lab.ask().startswith("gw-b")
-    assert "waiting" not in bgplb("verify failover", Exit.REFUSED)
+    assert "waiting" not in bgplb("verify failover", ExitCode.REFUSED)
 
     start("gw-a")
     wait_for_verdict(lab, "OK", "gw-a takes over")
@@ -78,14 +78,14 @@ def test_a_service_on_one_gateway_is_ok_and_one_that_was_lost_is_not(lab, bgplb)
             lab.command(host, {"cmd": verb, "name": daemon})
     eventually(lambda: lab.status()["verdict"]["cause"].startswith("the health check of"), True)
     eventually(lambda: lab.status()["pools"][0]["service_lost_on"], ["gw-a"])
-    assert "bgplb pool accept expose-tcp-443" in bgplb("status", Exit.CHECK_FAILED)
+    assert "bgplb pool accept expose-tcp-443" in bgplb("status", ExitCode.CHECK_FAILED)
     bgplb("pool accept expose-tcp-443 --reason test")
     bgplb("status --wait 20")
 
     lab.command("gw-b", {"cmd": "stop", "name": "web"})
     eventually(lambda: lab.status()["verdict"]["word"], "OUTAGE")
-    assert "ActiveHealthy" not in bgplb("status", Exit.CHECK_FAILED)
-    assert "is not served" in bgplb("verify failover", Exit.REFUSED)
+    assert "ActiveHealthy" not in bgplb("status", ExitCode.CHECK_FAILED)
+    assert "is not served" in bgplb("verify failover", ExitCode.REFUSED)
 
 
 def test_verify_gets_answers_from_real_services_and_harms_none(lab, bgplb, tmp_path):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.environment import Exit
+from orchestrator.client.errors import ExitCode
 from tests.packages.built import packages
 from tests.packages.home_site import FETCH, GATEWAYS, PUBLIC, SERVER
 from tests.packages.quick_start import INSTALL, PRINTED_JOIN, QuickStart
@@ -105,9 +105,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 def test_same_address(site: Site) -> None:
     backup, agents, epoch = site.folder / Path(FILE).name, site.agents(), site.epoch()
-    assert "already belongs to a site" in site.enter(SERVER, f"bgplb restore {FILE}", Exit.REFUSED)
+    assert "already belongs to a site" in site.enter(SERVER, f"bgplb restore {FILE}", ExitCode.REFUSED)
     site.replace_server(PUBLIC, backup)
-    assert "truncated" in site.enter(SERVER, f"head -c -1 {FILE} | bgplb restore -", Exit.BAD_INPUT)
+    assert "truncated" in site.enter(SERVER, f"head -c -1 {FILE} | bgplb restore -", ExitCode.BAD_INPUT)
     assert site[SERVER].type("find /etc/bgplb -type f || true") == ""
     began = time.monotonic()
     site.enter(SERVER, f"bgplb restore {FILE} --open-firewall")
@@ -157,8 +157,8 @@ def test_a_forced_restore_is_interrupted_and_repeated(site: Site) -> None:
         while kill -0 $! && ! grep -qs services /etc/bgplb/site/restore.json; do sleep 0.05; done
         while kill -0 $! && ! test -e /var/lib/etcd/bgplb; do sleep 0.05; done; kill -9 $!""")
     for command in ("bgplb init", f"bgplb backup {FILE}"):
-        assert "a restore was interrupted" in site.enter(SERVER, command, Exit.REFUSED)
-    assert "add the firewall rules" in site.enter(SERVER, f"bgplb restore {FILE}", Exit.CHECK_FAILED)
+        assert "a restore was interrupted" in site.enter(SERVER, command, ExitCode.REFUSED)
+    assert "add the firewall rules" in site.enter(SERVER, f"bgplb restore {FILE}", ExitCode.CHECK_FAILED)
     site.enter(SERVER, f"bgplb restore {FILE} --open-firewall")
     site.wait(site.served, "an answer from the service")
     site.wait_healthy()
@@ -171,7 +171,7 @@ def test_init_on_a_copy_of_the_configuration(site: Site) -> None:
     site.replace_server(SECOND, site.download("/root/etc.tar"))
     site.point_name_at(SECOND, *GATEWAYS)
     site.enter(SERVER, "tar -xf /root/etc.tar -C /")
-    assert "--address" in site.enter(SERVER, "bgplb init", Exit.REFUSED)
+    assert "--address" in site.enter(SERVER, "bgplb init", ExitCode.REFUSED)
     site.enter(SERVER, f"bgplb init --address {NAME} --open-firewall")
     site.wait(lambda: "store accept" in site[SERVER].ask("bgplb", "status").stdout, "the advice in status")
     site.enter(SERVER, "bgplb store accept")

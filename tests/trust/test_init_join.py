@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.environment import Exit
+from orchestrator.client.errors import ExitCode
 from tests.trust.small_internet import Holder
 from tests.trust.systemd_machine import SystemdMachine
 
@@ -130,8 +130,8 @@ def test_interrupt_repeat_renew_remove_and_reset(hosts: dict[str, Host]) -> None
     other = second if removed is first else first
     server.bgplb(f"gateway remove {removed.name}")
     server.wait(lambda: f"bgplb:{removed.name}" not in server.run("ip", "link"), "the tunnel's removal")
-    assert "was removed" in removed.bgplb("renew --force", Exit.REFUSED)
-    assert "no other gateway is ready" in server.bgplb(f"gateway remove {other.name}", Exit.REFUSED)
+    assert "was removed" in removed.bgplb("renew --force", ExitCode.REFUSED)
+    assert "no other gateway is ready" in server.bgplb(f"gateway remove {other.name}", ExitCode.REFUSED)
     server.bgplb(f"gateway remove {other.name} --force")
     server.wait(lambda: "OUTAGE" in server.ask("bgplb", "status").stdout, "the outage in status")
     removed.bgplb("reset --yes")
@@ -150,12 +150,12 @@ def test_interrupt_repeat_renew_remove_and_reset(hosts: dict[str, Host]) -> None
 
 def test_init_leaves_a_used_etcd_alone(hosts: dict[str, Host]) -> None:
     server = hosts["server"]
-    assert "10.0.0.4 is private" in server.bgplb("init", Exit.BAD_INPUT)
+    assert "10.0.0.4 is private" in server.bgplb("init", ExitCode.BAD_INPUT)
     server.type("systemctl start etcd; etcdctl put mine precious")
     pristine = server.type(FOOTPRINT)
-    assert "clients have stored data" in server.bgplb(f"init --address {PUBLIC}", Exit.REFUSED)
+    assert "clients have stored data" in server.bgplb(f"init --address {PUBLIC}", ExitCode.REFUSED)
     server.write("/etc/default/etcd", "ETCD_NAME=mine\n")
-    assert "/etc/default/etcd has settings" in server.bgplb(f"init --address {PUBLIC}", Exit.REFUSED)
+    assert "/etc/default/etcd has settings" in server.bgplb(f"init --address {PUBLIC}", ExitCode.REFUSED)
     assert "nothing to undo" in server.bgplb("reset --yes")
     assert server.type(FOOTPRINT) == pristine
     assert "precious" in server.type("etcdctl get mine")

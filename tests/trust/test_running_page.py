@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.environment import Exit
+from orchestrator.client.errors import ExitCode
 from tests.docs.pages import read_page
 from tests.lab import flows
 from tests.trust.installation import ARRIVED, EDGE, GATEWAYS, ORCHESTRATORS, Installation, Probes
@@ -105,7 +105,7 @@ def test_a_machine_refuses_the_file_of_another(installed: Installation, owner: s
         node.write("/root/wrong.yaml", machines[name], 0o600)
         done = node.ask("bgplb", "site", "join", "/root/wrong.yaml")
         assert why in done.stderr, done.stderr
-        assert done.returncode in (Exit.PREREQUISITE, Exit.REFUSED)
+        assert done.returncode in (ExitCode.PREREQUISITE, ExitCode.REFUSED)
     assert node.run("ls", "-l", "/etc/bgplb") == before
 
 

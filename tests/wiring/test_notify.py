@@ -12,8 +12,9 @@ import pytest
 from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
-from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import ExitCode
 from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.doctor.notifications import check_notifications
@@ -82,7 +83,7 @@ def test_receivers_hear_once_of_the_loss_of_etcd_and_of_its_return(server):
     server.bgplb("notify", "add", "--name", "dead", dead)
     assert stat.S_IMODE((server.folder / "notifications.yaml").stat().st_mode) == 0o600
     assert server.bgplb("notify", "test", "webhook") == "webhook: delivered\n"
-    assert "FAILED: Connection refused" in server.bgplb("notify", "test", "dead", code=Exit.CHECK_FAILED)
+    assert "FAILED: Connection refused" in server.bgplb("notify", "test", "dead", code=ExitCode.CHECK_FAILED)
     wait(lambda: web.at("/ping"), "a heartbeat")
 
     server.etcd.kill(0)
@@ -142,7 +143,7 @@ def test_one_command_turns_the_page_on_and_it_stays_on(server):
 
     listen = f"127.0.0.1:{server.other_port}"
     with socket.create_server(("127.0.0.1", server.other_port)):
-        assert "nothing was changed" in server.bgplb("page", "on", "--listen", listen, code=Exit.REFUSED)
+        assert "nothing was changed" in server.bgplb("page", "on", "--listen", listen, code=ExitCode.REFUSED)
     assert get(server.port)[0] == 200
     server.bgplb("page", "on", "--listen", listen, "--name", "status.example.net")
     server.daemon.terminate()

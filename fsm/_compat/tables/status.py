@@ -21,6 +21,10 @@ _HAD_JSON = (
 NAMES = {
     **{f"orchestrator.{module}": {"Json": "orchestrator._compat.status:Json"} for module in _HAD_JSON},
     "orchestrator.cli.expose.progress": {"await_outcome": "orchestrator._compat.status:await_outcome"},
+    "orchestrator.cli.environment": {
+        "CliError": "orchestrator.client.errors:BgplbError",
+        "Exit": "orchestrator.client.errors:ExitCode",
+    },
     "orchestrator.cli.fsm": {"read_dump": "orchestrator._compat.status:read_dump"},
     "orchestrator.cli.history": {"NEWEST": "orchestrator.client.history:WHOLE_HISTORY"},
     "orchestrator.cli.doctor": {"HISTORY": "orchestrator.client.history:WHOLE_HISTORY"},

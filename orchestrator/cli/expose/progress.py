@@ -11,7 +11,8 @@ from fsm.availability import blocks
 from fsm.records import PathFault, PoolSpec
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortRule
 from fsm.types import SERVICE_ABSENT, NotReady, Probe
-from orchestrator.cli.environment import CliError, Environment, Exit
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import status_now
 from orchestrator.status.document import FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
 from orchestrator.status.verdict import UNCHECKED, Word, trouble, verdict
@@ -88,15 +89,15 @@ def _faults(host: HostStatus, spec: PoolSpec) -> list[FaultStatus]:
 
 
 def polls(env: Environment, config: Path | None, wait_s: float) -> Iterator[Status]:
-    """Yield the site's status every POLL_S for `wait_s`. Raises CliError if it is unavailable at the end."""
+    """Yield the site's status every POLL_S for `wait_s`. Raises BgplbError if it is unavailable at the end."""
     until_s = env.clock.now() + wait_s
     while True:
         try:
             yield status_now(env, None, config, None)
-        except CliError as error:
-            if error.code != Exit.UNREACHABLE or env.clock.now() >= until_s:
+        except BgplbError as error:
+            if error.code != ExitCode.UNREACHABLE or env.clock.now() >= until_s:
                 text = "the manifest folder is up to date, but the result is unknown; 'bgplb status' will show it"
-                raise CliError(error.code, f"{error}\n{text}") from error
+                raise BgplbError(error.code, f"{error}\n{text}") from error
         if env.clock.now() >= until_s:
             return
         asyncio.run(env.clock.sleep(POLL_S))

@@ -15,10 +15,10 @@ from dataplane.model import ALIAS_PREFIX
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.listing import few
 from fsm.records import HealthCheck
-from orchestrator.cli.environment import CliError, Exit
 from orchestrator.cli.verify import application
 from orchestrator.cli.verify.application import Protocol, Reply
 from orchestrator.cli.verify.drill import Knocks, knocking
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.status.document import PoolStatus
 
 Service = tuple[str, int]
@@ -28,7 +28,7 @@ Service = tuple[str, int]
 def default_pools(pools: list[PoolStatus]) -> list[PoolStatus]:
     """Return the pools to test if none is named: those of `bgplb expose`, or the only one."""
     if not pools:
-        raise CliError(Exit.NOT_FOUND, "there is no pool to test; publish a service with 'bgplb expose'")
+        raise BgplbError(ExitCode.NOT_FOUND, "there is no pool to test; publish a service with 'bgplb expose'")
     exposed = [pool for pool in pools if pool.get("forwards")]
     if not exposed and len(pools) > 1:
         raise typer.BadParameter(f"name the pool to test: {few([pool['name'] for pool in pools])}")
@@ -82,7 +82,7 @@ def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[Knocks, bool]
     """Keep opening TCP connections to the service from a network namespace on this edge, until `stack` closes.
 
     Returns a reader of the results, and whether the packets arrive on the uplink, as a real client's do. Raises
-    CliError.
+    BgplbError.
     """
     from dataplane.probe.uplink_client import uplink_client
 
@@ -90,7 +90,9 @@ def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[Knocks, bool]
     try:
         client = stack.enter_context(uplink_client(target.version))
     except KernelRefused as error:
-        raise CliError(Exit.PREREQUISITE, f"{error}; on an edge the test needs root and a default route") from error
+        raise BgplbError(
+            ExitCode.PREREQUISITE, f"{error}; on an edge the test needs root and a default route"
+        ) from error
     address = client.edge_address if target.is_unspecified else str(target)
     entry = f"on {client.uplink}" if client.uplink else "on a temporary interface"
     print(f"{'client':<11}{client.address} -> {address} port {port}, arriving {entry}", flush=True)

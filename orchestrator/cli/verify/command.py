@@ -13,7 +13,7 @@ import typer
 
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.listing import few
-from orchestrator.cli.environment import CliError, ConfigOption, Environment, Exit, environment
+from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.main import plugin_hook
 from orchestrator.cli.status import AGAIN_S
 from orchestrator.cli.verify import clients, drill
@@ -30,6 +30,8 @@ from orchestrator.cli.verify.reports import (
     say,
     write,
 )
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import status_now
 from orchestrator.status.document import EdgeStatus, PoolStatus, Status
 
@@ -82,7 +84,9 @@ def datapath(
     if address is None:
         run_in_lab = plugin_hook("lab", "verify_datapath")
         if run_in_lab is None:
-            raise CliError(Exit.PREREQUISITE, "the lab plug-in is not installed: give the address of an echo service")
+            raise BgplbError(
+                ExitCode.PREREQUISITE, "the lab plug-in is not installed: give the address of an echo service"
+            )
         rows = run_in_lab(lab_id, keep)
     else:
         try:
@@ -194,7 +198,7 @@ def _testable(
 ) -> tuple[list[PoolStatus], list[str]]:
     """Return the pools among `names` that can be tested, and a remark on those that were set up without a standby.
 
-    Raises CliError if a fault prevents a test, or if nothing is left. Unless the pool was `named`, a gateway that is
+    Raises BgplbError if a fault prevents a test, or if nothing is left. Unless the pool was `named`, a gateway that is
     starting is waited for.
     """
     pools, skipped, refused = list[PoolStatus](), dict[str, str](), list[str]()
@@ -210,7 +214,9 @@ def _testable(
         else:
             refused.append(f"pool {pool['name']} {why.text}")
     if refused or not pools:
-        raise CliError(Exit.REFUSED, f"{(refused or [*skipped.values()])[0]}: test not started; see 'bgplb status'")
+        raise BgplbError(
+            ExitCode.REFUSED, f"{(refused or [*skipped.values()])[0]}: test not started; see 'bgplb status'"
+        )
     for text in skipped.values():
         print(f"{'skipped':<11}{text}", flush=True)
     return pools, [f"no failover of {few(skipped)}"] if skipped else []
@@ -259,7 +265,7 @@ def _start_client(
     if clients.is_edge_of(pool) and (target := service or clients.exposed_service(pool)):
         try:
             attempts, on_uplink = clients.connect_by_uplink(stack, target)
-        except CliError:
+        except BgplbError:
             if service is None:
                 raise
         else:

@@ -9,8 +9,8 @@ from typing import Any
 from rich.table import Table
 
 from dataplane.host.programs import start_script
-from orchestrator.cli.environment import CliError, Exit
 from orchestrator.cli.verify import echo_client
+from orchestrator.client.errors import BgplbError, ExitCode
 
 ECHO = 7
 """The echo service's port (RFC 862)."""
@@ -65,16 +65,16 @@ def fragments(ask: Ask, address: str, port: int) -> Row:
 
 
 def _run_client(*arguments: object) -> Answers:
-    """Run echo_client.py on this host and return its result. Raises CliError."""
+    """Run echo_client.py on this host and return its result. Raises BgplbError."""
     with start_script(echo_client, *map(str, arguments), stdout=subprocess.PIPE) as process:
         try:
             output, _ = process.communicate(timeout=ASK_TIMEOUT_S)
         except subprocess.TimeoutExpired as error:
-            raise CliError(Exit.TIMED_OUT, f"the echo test did not finish within {ASK_TIMEOUT_S:g} s") from error
+            raise BgplbError(ExitCode.TIMED_OUT, f"the echo test did not finish within {ASK_TIMEOUT_S:g} s") from error
         finally:
             process.kill()
     if process.returncode:
-        raise CliError(Exit.CHECK_FAILED, f"the echo client exited with code {process.returncode}")
+        raise BgplbError(ExitCode.CHECK_FAILED, f"the echo client exited with code {process.returncode}")
     return dict(json.loads(output))
 
 

@@ -10,11 +10,12 @@ from statistics import median
 from xml.etree import ElementTree
 
 from dataplane.host.programs import start_script
-from orchestrator.cli.environment import CliError, Environment, Exit
 from orchestrator.cli.verify import loss, tcp_connect
 from orchestrator.cli.verify.application import Reply, Result
 from orchestrator.cli.verify.picture import Point, Scene, draw
 from orchestrator.cli.verify.readiness import obstacle
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import ask_leader
 from orchestrator.client.status import status_now, wait_for_pool
 from orchestrator.status.document import PoolStatus
@@ -107,11 +108,11 @@ class Drill:
         self.tell(self.steps[-1])
 
     def look(self) -> PoolStatus:
-        """Fetch the pool's current status. Raises CliError."""
+        """Fetch the pool's current status. Raises BgplbError."""
         return status_now(self.env, self.pool, self.config, None)["pools"][0]
 
     def wait(self, good: Callable[[PoolStatus], bool], what: str) -> PoolStatus:
-        """Poll until the pool's status satisfies `good`, and return it. On timeout, raises CliError naming `what`."""
+        """Poll until the pool's status satisfies `good`, and return it. On timeout, raises BgplbError naming `what`."""
         return wait_for_pool(self.env, self.config, self.pool, good, what, SETTLED_WITHIN_S)
 
     def run(self, *, unplanned: bool) -> None:
@@ -119,12 +120,13 @@ class Drill:
         before = self.look()
         first, other = str(before["owner"]), str(before["standby"])
         if why := obstacle(before, []):
-            raise CliError(Exit.REFUSED, f"pool {self.pool} {why.text}: test not started; see 'bgplb status'")
+            raise BgplbError(ExitCode.REFUSED, f"pool {self.pool} {why.text}: test not started; see 'bgplb status'")
         self.background = loss.Background(self._sample(BASELINE_S))
         answered = [point.rtt_ms for point in self.background.points if point.rtt_ms is not None]
         if self.knocks.said is not None and not answered:
-            raise CliError(
-                Exit.REFUSED, "cannot connect to the service from this host: test not started; see 'bgplb doctor --all'"
+            raise BgplbError(
+                ExitCode.REFUSED,
+                "cannot connect to the service from this host: test not started; see 'bgplb doctor --all'",
             )
         pace = f"; TCP connect time {median(answered):.1f} ms" if answered else ""
         self.step("before", f"owner {first}, standby {other}{pace}")
@@ -133,7 +135,7 @@ class Drill:
         at_first = self.ask() if self.ask else None
         if at_first is not None and at_first.result is Result.FAILED:
             hint = "if it speaks another protocol, give --protocol"
-            raise CliError(Exit.REFUSED, f"pool {self.pool}: {at_first.text}: test not started; {hint}")
+            raise BgplbError(ExitCode.REFUSED, f"pool {self.pool}: {at_first.text}: test not started; {hint}")
         self._record(first, at_first, required=False)
         try:
             self.planned(first, other)
@@ -211,7 +213,7 @@ class Drill:
 
     def restore(self, first: str) -> None:
         """Move the pool back to its original owner. Also runs after Ctrl-C or a failed step."""
-        with suppress(CliError):
+        with suppress(BgplbError):
             if self.look()["owner"] != first:
                 self.wait(settled, "the standby's return")
                 ask_leader(self.env, self.config, "move", self.pool, f"{REASON}, back again", first)

@@ -9,8 +9,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.host_setup import reporting
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.clock import BootClock
 from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import new_key
@@ -151,7 +152,7 @@ def test_a_failed_backup_keeps_the_last_good_one(etc):
     assert file.read_text() == "good"
     os.mkfifo(fifo := etc.parent / "fifo")
     for wrong in (fifo, etc.parent, etc / "backup", etc.parent / "missing/backup"):
-        assert invoke(etc, f"backup {wrong}")[0] == Exit.BAD_INPUT
+        assert invoke(etc, f"backup {wrong}")[0] == ExitCode.BAD_INPUT
 
 
 def test_a_destination_whose_mount_options_set_the_mode(etc, monkeypatch):
@@ -173,7 +174,7 @@ def test_a_destination_whose_mount_options_set_the_mode(etc, monkeypatch):
     real_open = os.open
     load(etc)
     code, output = back_up_to(0o755, refuse)
-    assert code == Exit.CHECK_FAILED and "file_mode=0600" in output and not (etc.parent / "share").exists()
+    assert code == ExitCode.CHECK_FAILED and "file_mode=0600" in output and not (etc.parent / "share").exists()
     code, output = back_up_to(0o600, refuse)
     assert code == 0 and "warning" not in output
     code, output = back_up_to(0o755, lambda *arguments: None)

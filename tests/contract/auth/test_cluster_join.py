@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.cli.environment import Exit
+from orchestrator.client.errors import ExitCode
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.pki.keys import new_key, request_for
@@ -84,7 +84,7 @@ async def test_the_server_runs_no_orchestrator_and_points_to_the_cluster(site: S
     assert list(machine.units) == ["etcd", "bgplb-bird", "bgplb-edge-agent"]
     assert {name for name in files_of(machine, site.etc) if name.endswith(".yaml")} == {"cli.yaml", "edge-agent.yaml"}
     assert helm_values(await site.run("token create"))["server"] == PUBLIC
-    assert "create a Service" in await site.run("expose list", Exit.REFUSED)
+    assert "create a Service" in await site.run("expose list", ExitCode.REFUSED)
     with pytest.raises(Denied, match="kubectl label node"):
         await site.host("gw-a").request(await new_token(site))
 
@@ -116,7 +116,7 @@ async def test_only_a_valid_cluster_token_admits_and_only_one_cluster(site: Site
     for token in (good, spare):
         with pytest.raises(Denied, match="already has a cluster"):
             await Cluster(site).ask(token)
-    assert "cluster remove" in await site.run("token create", Exit.REFUSED)
+    assert "cluster remove" in await site.run("token create", ExitCode.REFUSED)
 
 
 async def test_a_renewal_keeps_a_login_and_a_new_key_replaces_it(cluster: Cluster) -> None:
@@ -142,7 +142,7 @@ async def test_a_removed_node_returns_with_a_new_certificate_and_no_restart(clus
     site.push_async_callback(running.close)
     await running.get(KEYS.meta)
     await site.run("gateway remove gw-a")
-    await site.run("gateway remove gw-a", Exit.NOT_FOUND)
+    await site.run("gateway remove gw-a", ExitCode.NOT_FOUND)
     files["cert"].write_text(await cluster.certificate("node", "gw-a", key))
     async with asyncio.timeout(30):
         while await is_refused(running, own):

@@ -16,9 +16,10 @@ import aiohttp
 import pytest
 from typer.testing import CliRunner
 
-from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.host_setup import reporting
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.folder import read_now
 from orchestrator.pki.authority import Authority
@@ -169,18 +170,18 @@ async def test_a_failed_join_is_one_error_and_changes_neither_host(site: Site, t
     closed.bind((HOST, 0))
     before = site.files()
     for server, token, name, code, message in (
-        (site.client, replace(good, secret="0" * 32), "new", Exit.REFUSED, "the token is wrong"),
-        (site.client, replace(good, id="0" * 8), "new", Exit.REFUSED, "the token is wrong"),
-        (site.client, expired, "new", Exit.REFUSED, "has expired"),
-        (site.client, revoked, "new", Exit.REFUSED, "is revoked"),
-        (site.client, single, "new", Exit.REFUSED, "is used up"),
-        (site.client, named, "new", Exit.REFUSED, "is for the name other"),
-        (site.client, replace(good, pin="0" * 64), "new", Exit.REFUSED, "another CA"),
-        (site.client, replace(good, pin="0"), "new", Exit.BAD_INPUT, "not a token"),
-        *((site.client, good, name, Exit.REFUSED, f"{name} is taken") for name in ("taken", "server", "manual")),
-        (site.client, good, "../new", Exit.BAD_INPUT, "must be DNS labels"),
-        (f"{HOST}:{closed.getsockname()[1]}", good, "new", Exit.UNREACHABLE, "Connection refused"),
-        (f"{HOST}:65536", good, "new", Exit.BAD_INPUT, "optional :PORT"),
+        (site.client, replace(good, secret="0" * 32), "new", ExitCode.REFUSED, "the token is wrong"),
+        (site.client, replace(good, id="0" * 8), "new", ExitCode.REFUSED, "the token is wrong"),
+        (site.client, expired, "new", ExitCode.REFUSED, "has expired"),
+        (site.client, revoked, "new", ExitCode.REFUSED, "is revoked"),
+        (site.client, single, "new", ExitCode.REFUSED, "is used up"),
+        (site.client, named, "new", ExitCode.REFUSED, "is for the name other"),
+        (site.client, replace(good, pin="0" * 64), "new", ExitCode.REFUSED, "another CA"),
+        (site.client, replace(good, pin="0"), "new", ExitCode.BAD_INPUT, "not a token"),
+        *((site.client, good, name, ExitCode.REFUSED, f"{name} is taken") for name in ("taken", "server", "manual")),
+        (site.client, good, "../new", ExitCode.BAD_INPUT, "must be DNS labels"),
+        (f"{HOST}:{closed.getsockname()[1]}", good, "new", ExitCode.UNREACHABLE, "Connection refused"),
+        (f"{HOST}:65536", good, "new", ExitCode.BAD_INPUT, "optional :PORT"),
     ):
         site.clock.time_s += endpoint.WINDOW_S
         output = await site.run(f"join {server} --token {token.text()} --name {name}", code, tmp_path / "etc")
@@ -196,7 +197,7 @@ async def test_the_token_is_not_sent_to_an_impostor(site: Site, tmp_path: Path) 
     member = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     member.load_cert_chain(*(site.etc / f"site/pki/etcd-server.{kind}" for kind in ("pem", "key")))
     for ca, tls in ((other.pem.encode(), foreign), (site.ca + other.pem.encode(), foreign), (site.ca, member)):
-        await site.run(f"join {site.listen(ca, tls)} --token {token.text()} --name new", Exit.REFUSED, tmp_path)
+        await site.run(f"join {site.listen(ca, tls)} --token {token.text()} --name new", ExitCode.REFUSED, tmp_path)
     assert site.requests == []
 
 
@@ -245,7 +246,7 @@ async def test_a_removed_gateway_stays_out_when_its_name_is_reused(site: Site) -
     await connected.get(KEYS.meta)
     await site.run("gateway remove reused")
     assert "reused" not in site.gateways()
-    await site.run("gateway remove reused", Exit.NOT_FOUND)
+    await site.run("gateway remove reused", ExitCode.NOT_FOUND)
     await site.store((await new.request(token)).certificate, new.key).get(KEYS.meta)
     with pytest.raises(Refused):
         await connected.get(KEYS.meta)
@@ -259,7 +260,7 @@ async def test_a_broken_manifest_does_not_prevent_revocation(site: Site) -> None
     store = site.store((await host.request(await site.token())).certificate, host.key)
     broken.write_text("[")
     site.callback(broken.unlink, missing_ok=True)
-    assert "access is revoked" in await site.run("gateway remove urgent --force", Exit.BAD_INPUT)
+    assert "access is revoked" in await site.run("gateway remove urgent --force", ExitCode.BAD_INPUT)
     with pytest.raises(Refused):
         await store.get(KEYS.meta)
     broken.unlink()
@@ -279,7 +280,7 @@ async def test_the_site_file_cannot_revive_a_removed_gateways_certificate(site: 
     await site.run(f"gateway remove bundled --site {file}")
     assert file.read_text() == before
     file.write_text(listed)
-    assert "must be a new name" in await site.run(f"site apply {file}", Exit.BAD_INPUT)
+    assert "must be a new name" in await site.run(f"site apply {file}", ExitCode.BAD_INPUT)
     with pytest.raises(Refused):
         await store.get(KEYS.meta)
 

@@ -13,8 +13,8 @@ from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
 from dataplane.host.programs import path_of
-from orchestrator.cli.environment import Environment
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
 from orchestrator.config.files import parse
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Etcd

@@ -14,8 +14,9 @@ import pytest
 from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
-from orchestrator.cli.environment import CliError, Environment
 from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.site.description import Decider
@@ -147,7 +148,7 @@ def test_old_site_migrates_one_member_at_a_time(site: LoopbackSite, old_bgplb: P
     assert "peer port" not in site.apply()
     site.stop(3)
     site.wait_serving(1, 2)
-    with pytest.raises(CliError, match="would lose its quorum: the member on orch-3 is down"):
+    with pytest.raises(BgplbError, match="would lose its quorum: the member on orch-3 is down"):
         site.join(1)
 
 
