@@ -37,13 +37,17 @@ class Mutant:
 
 
 def mutants(source: str, only: Collection[str] = ()) -> list[Mutant]:
-    """Return the mutants of `source`, or of its functions, classes and methods named in `only`."""
+    """Return the mutants of `source`, or of its functions, classes and methods named in `only`.
+
+    Raises LookupError if one of those has no mutant, as after a rename.
+    """
     wrapper = MetadataWrapper(cst.parse_module(source), unsafe_skip_copy=True)
     positions = wrapper.resolve(WhitespaceInclusivePositionProvider)
-    found = []
+    found, unmatched = [], set(only)
     for node, parents in _walk(wrapper.module, ()):
         scope = ".".join(each.name.value for each in parents if isinstance(each, cst.ClassDef | cst.FunctionDef))
-        if only and not any(f"{scope}.".startswith(f"{name}.") for name in only):
+        matched = {name for name in only if f"{scope}.".startswith(f"{name}.")}
+        if only and not matched:
             continue
         for mutated in (each for type_, mutate in OPERATORS if isinstance(node, type_) for each in mutate(node)):
             if _removes_wording(node, mutated):
@@ -56,6 +60,9 @@ def mutants(source: str, only: Collection[str] = ()) -> list[Mutant]:
             line, diff = _word_diff(source, changed)
             lines = range(statement.start.line, statement.end.line + bool(statement.end.column))
             found.append(Mutant(f"{scope or 'module'}: {diff}", line, changed, _function(parents), lines))
+            unmatched -= matched
+    if unmatched:
+        raise LookupError(f"targets.py names {', '.join(sorted(unmatched))}, where there is nothing to mutate")
     return found
 
 
